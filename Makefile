@@ -1,4 +1,5 @@
-# Everything one does with this project. Options for the demo: make demo DEMO_ARGS="--quick --json out.json"
+# The entry point for building, testing and packaging. To pass options to the demo: make demo DEMO_ARGS="--quick --json
+# out.json"
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -11,39 +12,39 @@ BENCH_ARGS ?=
 SOAK_ARGS ?=
 FUZZ_ARGS ?=
 FUZZ_SECONDS ?= 600
-# What Cargo runs has it from .cargo/config.toml: nothing here asks a cloud who this machine is.
+# Keep everything from contacting a cloud's metadata service. .cargo/config.toml sets the same for whatever Cargo runs.
 export MTXFLEET_ASKS_THIS_MACHINE_ONLY = true
 export AWS_EC2_METADATA_DISABLED = true
 TARGET := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 
 .PHONY: help
-help: ## Say what there is
-	@echo "mtxfleet: make WHAT, where WHAT is one of"
+help: ## List the targets
+	@echo "Usage: make TARGET, where TARGET is one of:"
 	grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | sort | awk -F '\t' '{ printf "  %-12s %s\n", $$1, $$2 }'
 
 .PHONY: setup
-setup: ## Install the Debian packages that demo and tests need, if missing
+setup: ## Install any missing Debian packages that the demo and the tests need
 	@tests/setup/install-missing.sh
 
 .PHONY: build
-build: ## Build the agent, the stand-in and the demo
+build: ## Build the agent, the mock server and the demo
 	@$(CARGO) build --locked --no-default-features -p mtxfleet -p mtxfleet-tests --bins
 
 .PHONY: demo
-demo: setup build ## A fleet on this machine: a drain, then a day in three minutes
+demo: setup build ## Run a fleet on this machine: one drain, then a simulated day in three minutes
 	@$(TARGET)/debug/mtxfleet-demo $(DEMO_ARGS)
 
-# Clippy compiles for these, and checks the crates of the workspace as it does: all is compiled once, linted and tested.
+# These targets compile with Clippy, so that a single build serves for both linting and testing.
 lint test soak: export RUSTC_WORKSPACE_WRAPPER = clippy-driver
 lint test soak: export CLIPPY_ARGS = -Dwarnings
-# What the lints skip stands in the tests' final list, too.
+# Skipped lints appear in the summary at the end of the tests.
 lint test soak: export MTXFLEET_TEST_NOTES = $(abspath $(TARGET))/notes
 
 .PHONY: lint
-lint: ## Formatting and lints; builds what the tests run
+lint: ## Check formatting, run the linters and build the test binaries
 	@mkdir -p "$(TARGET)" && : >"$$MTXFLEET_TEST_NOTES"
 	$(CARGO) fmt --all --check
-	# What installs and asks waits for others, and the build never does. It ends with what fails beside it.
+	# Build in the background while the other checks wait for downloads. The trap stops the build if a check fails.
 	$(CARGO) build --locked --workspace --lib --bins --tests --examples &
 	built=$$!
 	trap 'kill $$built 2>/dev/null || true' EXIT
@@ -55,28 +56,28 @@ lint: ## Formatting and lints; builds what the tests run
 
 .PHONY: test
 test: TESTS_NEED = chromium chromium-driver:chromedriver nodejs:node
-test: lint ## What must hold before a merge, in 15 minutes on two cores
-	@# A merge is no place for a seed that nobody has tried, nor for many cases: `make soak` is.
+test: lint ## Run the checks required before a merge (15 minutes on two cores)
+	@# Use a fixed seed and few cases, so that merges are repeatable and fast. `make soak` uses new seeds and many cases.
 	export PROPTEST_RNG_SEED="$${PROPTEST_RNG_SEED:-1}" PROPTEST_CASES="$${PROPTEST_CASES:-16}"
 	export MTXFLEET_DETECTOR_NODE_SECONDS="$${MTXFLEET_DETECTOR_NODE_SECONDS:-1000}"
 	tests/setup/run-tests.sh "$(TARGET)/debug" merge
 
 .PHONY: reference
-reference: ## Write the pages of the manual that are made from the types
+reference: ## Regenerate the reference pages of the manual from the source code
 	@MTXFLEET_WRITE_REFERENCE=1 $(CARGO) test --locked --quiet -p mtxfleet --lib reference::
 
 .PHONY: soak
 soak: TESTS_NEED = chromium chromium-driver:chromedriver gstreamer1.0-tools:gst-launch-1.0 gstreamer1.0-plugins-good prometheus npm
-soak: lint ## The same with fresh seeds and many cases, and all that a fleet can meet (long)
+soak: lint ## Run all tests with new seeds and many cases, plus the failure scenarios (slow)
 	@tests/setup/soak.sh "$(TARGET)/debug" $(SOAK_ARGS)
 
 .PHONY: fuzz
-fuzz: ## Parsers fed with invented bytes, ten minutes each: before a release (long)
+fuzz: ## Fuzz each parser for ten minutes, before a release (slow)
 	@tests/setup/install-missing.sh g++
 	tests/setup/fuzz.sh "$(FUZZ_SECONDS)" $(FUZZ_ARGS)
 
 .PHONY: release-test
-release-test: setup deb wheel ## Documentation, dependencies, the wheel, the package's program, and as root image-test (long)
+release-test: setup deb wheel ## Check the API docs, dependencies, wheel and packaged binary; as root, also run image-test (slow)
 	@RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" $(CARGO) doc --locked --workspace --no-deps --document-private-items --quiet
 	RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings $(CARGO) test --locked --workspace --doc
 	tests/setup/cargo-deny.sh
@@ -86,30 +87,30 @@ release-test: setup deb wheel ## Documentation, dependencies, the wheel, the pac
 	if [ "$$(id -u)" -eq 0 ]; then
 		$(MAKE) --no-print-directory image-test
 	else
-		echo "  skipped: package and image: only root starts their machines, by make image-test"
+		echo "  skipped: package and image tests need root; run make image-test as root"
 	fi
 
 .PHONY: wheel
-wheel: ## Build the Python wheel, optimised, into target/wheel
+wheel: ## Build the optimised Python wheel into target/wheel
 	@tests/setup/install-missing.sh python3-venv
 	tests/setup/wheel.sh "$(abspath $(TARGET))/wheel" --release
 
 .PHONY: deb
 deb: ## Build the Debian package into target/package
 	@$(CARGO) fetch --locked --quiet
-	# The program is to name no folder of this machine. Only this profile is built so, and the others keep what they have built.
+	# Keep local paths out of the binary. The flag is set for this profile only, so that the other profiles are not rebuilt.
 	remap=$$(printf "'--remap-path-prefix=%s='," "$${CARGO_HOME:-$$HOME/.cargo}"/registry/src/*/)
 	$(CARGO) build --locked --profile dist -p mtxfleet --config "build.rustflags=[$$remap]"
 	packaging/deb.sh "$(TARGET)/dist/mtxfleet" "$(TARGET)/package"
 
 .PHONY: image-test
-image-test: deb build ## Package and image on machines that boot, as root (long)
+image-test: deb build ## Test the package and the image on booted machines; needs root (slow)
 	@tests/setup/install-missing.sh systemd-container:systemd-nspawn mmdebstrap iproute2:ip curl packer lintian python3-venv \
 		qemu-system-x86:qemu-system-x86_64 qemu-utils:qemu-img openssh-client:ssh-keygen podman crun
 	packaging/image-test.sh "$(TARGET)"
 
 .PHONY: bench
-bench: ## Every figure with its peer, into target/bench.json (long)
+bench: ## Run all benchmarks and their baselines, and write target/bench.json (slow)
 	@tests/setup/install-missing.sh prometheus-node-exporter python3-venv
 	$(CARGO) build --locked --release -p mtxfleet -p mtxfleet-tests -p mtxfleet-benches --bins
 	if wheel="$$(tests/setup/wheel.sh "$(abspath $(TARGET))/wheel" --release)"; then

@@ -1,22 +1,23 @@
 #!/usr/bin/env bash
-# Builds the Debian package around a program that is built already, with dpkg-deb alone, and prints its path.
-#   deb.sh PROGRAM FOLDER
+# Builds the Debian package from an existing binary, using only dpkg-deb, and prints the package's path.
+# Usage: deb.sh PROGRAM DIRECTORY
 set -euo pipefail
 
-# Of the program: far more than it has, so that only what nobody meant to link stops here. Its package is a quarter of it.
+# The size limit for the binary. It is generous, and only catches accidentally linked code. The package is a quarter of
+# the size.
 most=40000000
 
 program=$(realpath "$1")
 mkdir -p "$2"
-folder=$(realpath "$2")
+directory=$(realpath "$2")
 cd "$(dirname "$0")/.."
 
 version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml | head -1)
 architecture=$(dpkg --print-architecture)
-# That of the commit, so that the same source makes the same package.
+# Use the commit's timestamp, so that the build is reproducible.
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || date +%s)
 export SOURCE_DATE_EPOCH
-# The newest of the C library's versions that the program names.
+# The newest glibc symbol version that the binary requires.
 glibc=$(grep -ao 'GLIBC_[0-9][0-9.]*' "$program" | sort -uV | tail -1 | cut -d_ -f2)
 
 root=$(mktemp -d)
@@ -30,13 +31,13 @@ if command -v strip >/dev/null; then
     strip --strip-unneeded "$root/usr/bin/mtxfleet"
 fi
 size=$(stat --format=%s "$root/usr/bin/mtxfleet")
-echo "The program has $size bytes, and may have $most" >&2
+echo "The binary is $size bytes (limit: $most)" >&2
 if [ "$size" -gt "$most" ]; then
     exit 1
 fi
-# Where Cargo keeps sources; a crate of ours is called registry, too.
+# Detect paths into Cargo's source cache. The pattern is specific because one of our crates is also called registry.
 if grep -qaE '/registry/src/[^/]+-[0-9a-f]{16}/' "$root/usr/bin/mtxfleet"; then
-    echo "The program names folders of the machine that built it: build it by make deb, without RUSTFLAGS" >&2
+    echo "The binary contains paths from the build machine: build it with make deb, without RUSTFLAGS" >&2
     exit 1
 fi
 manual="$root/usr/share/man/man1"
@@ -44,13 +45,14 @@ install -d -m 755 "$root/etc/mtxfleet" "$root/etc/mtxfleet-lb" "$units" "$docume
 "$program" man "$manual"
 find "$manual" -type f -exec chmod 644 {} + -exec gzip -9n {} +
 install -m 644 packaging/systemd/* "$units"
-# `%i` is empty in a unit without an instance, so the same text serves both; but each agent has a doorman of its own.
+# `%i` is empty in a non-template unit, so one file serves as both. Each instance needs its own mtxfleet-doorman
+# instance.
 for unit in mtxfleet mtxfleet-doorman mediamtx; do
     sed 's/mtxfleet-doorman\.service/mtxfleet-doorman@%i.service/g' "packaging/systemd/$unit.service" >"$units/$unit@.service"
     chmod 644 "$units/$unit@.service"
 done
-# Balancers that releases before set up have their files in /etc/mtxfleet, for the agent's account.
-sed -e 's|/etc/mtxfleet-lb|/etc/mtxfleet|; s/^User=.*/User=mtxfleet/; /^# Open to the world/d; s/mtxfleet-lb/mtxfleet-balancer/' \
+# For balancers set up by older releases, which keep their files in /etc/mtxfleet and run as the agent's user.
+sed -e 's|/etc/mtxfleet-lb|/etc/mtxfleet|; s/^User=.*/User=mtxfleet/; /^# Exposed to the network/d; s/mtxfleet-lb/mtxfleet-balancer/' \
     packaging/systemd/mtxfleet-lb.service >"$units/mtxfleet-balancer.service"
 chmod 644 "$units/mtxfleet-balancer.service"
 install -D -m 755 packaging/migrate-logs-conf.sh "$root/usr/lib/mtxfleet/migrate-logs-conf"
@@ -58,7 +60,7 @@ install -D -m 644 packaging/debian/sysusers.conf "$root/usr/lib/sysusers.d/mtxfl
 install -D -m 644 packaging/debian/systemd.preset "$root/usr/lib/systemd/system-preset/50-mtxfleet.preset"
 install -m 644 CHANGELOG.md docs/guide/{runbook,configure}.md docs/ref/* "$documentation"
 install -m 644 packaging/debian/copyright "$documentation/copyright"
-# Debian's form, which has no more to say.
+# A minimal changelog in the format that Debian requires.
 printf 'mtxfleet (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' "$version" \
     "$(sed -n 's/^Maintainer: //p' packaging/debian/control)" "$(LC_ALL=C date -uRd "@$SOURCE_DATE_EPOCH")" |
     gzip -9n >"$documentation/changelog.gz"
@@ -69,8 +71,8 @@ sed -e "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@GLIBC@/$glibc
     -e "s/@SIZE@/$(du -sk "$root" | cut -f1)/" packaging/debian/control >"$root/DEBIAN/control"
 (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum) >"$root/DEBIAN/md5sums"
 
-package="$folder/mtxfleet_${version}_$architecture.deb"
-# Whoever installs or tests what is there is to have this one alone.
-rm -f "$folder"/mtxfleet_*_"$architecture".deb
+package="$directory/mtxfleet_${version}_$architecture.deb"
+# Remove older packages, so that installing or testing by wildcard finds only this one.
+rm -f "$directory"/mtxfleet_*_"$architecture".deb
 dpkg-deb --root-owner-group -Zxz --build "$root" "$package" >&2
 echo "$package"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The package that lies in TARGET/package: what lintian says of it, and how it does on machines that boot.
-#   image-test.sh TARGET [TEST...]
+# Tests the package in TARGET/package with lintian and on booted machines.
+# Usage: image-test.sh TARGET [TEST...]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -16,12 +16,12 @@ export PACKAGE MEDIAMTX_BIN LAB_WORKER MACHINES="$target/machines"
 
 packaging/check.sh
 if command -v lintian >/dev/null; then
-    # It does offline what Debian's own helper does.
+    # The maintainer scripts call systemctl directly, to do offline what Debian's helper would do.
     lintian --allow-root --fail-on error,warning --suppress-tags maintainer-script-calls-systemctl "$PACKAGE"
 else
     echo "skipped: lintian is not installed" >&2
 fi
 python3 packaging/tests/image_test.py "$@"
 
-echo "What ran, and what did not:"
+echo "Checks that ran or were skipped:"
 sort -u "$MTXFLEET_TEST_NOTES" | sed 's/^/  /'

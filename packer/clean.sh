@@ -1,12 +1,12 @@
 #!/bin/sh
-# Takes from a machine what must not be in an image of it. `cloud-init clean` runs this.
+# Removes machine-specific data before an image is taken. `cloud-init clean` runs this script.
 set -eu
 
-# Node, secrets, state and recordings: the next machine is another node.
+# Remove the configuration, secrets, state and recordings, because each machine from the image is a new node.
 find /etc/mtxfleet /var/lib/mtxfleet /etc/mtxfleet-lb /var/lib/mtxfleet-lb /var/lib/mtxfleet-balancer /var/lib/mediamtx \
     /var/lib/private/mtxfleet-logs -mindepth 1 -delete 2>/dev/null || true
 rm -f /etc/ssh/ssh_host_*_key /etc/ssh/ssh_host_*_key.pub /var/lib/dbus/machine-id /var/lib/systemd/random-seed
-# cloud-init writes the users' keys on the next machine.
+# cloud-init installs the users' SSH keys again on each new machine.
 if command -v cloud-init >/dev/null; then
     rm -f /root/.ssh/authorized_keys /home/*/.ssh/authorized_keys
 fi

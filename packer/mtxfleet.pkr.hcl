@@ -1,24 +1,24 @@
-# One image for every role: what a machine is, it learns at its first boot (docs/guide/images.md).
+# Builds one image for every role. A machine learns its role at first boot (docs/guide/images.md).
 #
 #   make deb
 #   packer build -var package=target/package/mtxfleet_0.1.0_amd64.deb -var mediamtx=/usr/local/bin/mediamtx packer/mtxfleet.pkr.hcl
 #
-# For Packer 1.6.6, which Debian has, this file alone; a newer one is given the folder (newer.pkr.hcl).
+# With Debian's Packer 1.6.6, pass only this file. With a newer Packer, pass the directory (see newer.pkr.hcl).
 
 variable "package" {
   type        = string
-  description = "The Debian package of make deb: a file, or URL#sha256=SUM."
+  description = "The Debian package from make deb, as a file or URL#sha256=SUM."
 }
 
 variable "mediamtx" {
   type        = string
-  description = "MediaMTX: its program or its release's archive, as a file or URL#sha256=SUM."
+  description = "The MediaMTX binary or release archive, as a file or URL#sha256=SUM."
 }
 
 variable "more" {
   type        = list(string)
   default     = []
-  description = "More packages of Debian, given in the same way: amazon-ssm-agent, for example."
+  description = "Additional Debian packages, such as amazon-ssm-agent, each as a file or URL#sha256=SUM."
 }
 
 variable "region" {
@@ -29,7 +29,7 @@ variable "region" {
 variable "architecture" {
   type        = string
   default     = "amd64"
-  description = "As Debian calls it: amd64 or arm64."
+  description = "The Debian architecture name: amd64 or arm64."
 }
 
 variable "instance_type" {
@@ -40,17 +40,17 @@ variable "instance_type" {
 variable "subnet" {
   type        = string
   default     = ""
-  description = "Where the image is made; empty: in the default network. Packer comes by the private address where there is no other."
+  description = "The subnet to build in. If empty, the default VPC is used. Packer connects to the private address if there is no public one."
 }
 
 variable "owner" {
   type        = string
   default     = "136693071363"
-  description = "The account that Debian publishes its images from; it is another one in China."
+  description = "The AWS account that publishes Debian's images. China uses a different account."
 }
 
 locals {
-  # What is no URL is copied to the machine first.
+  # Local files are uploaded to the machine first. URLs are downloaded there.
   given   = concat([var.package, var.mediamtx], var.more)
   uploads = [for source in local.given : source if substr(source, 0, 4) != "http"]
   sources = [for source in local.given : substr(source, 0, 4) == "http" ? source : "/tmp/mtxfleet/${basename(source)}"]
@@ -73,7 +73,7 @@ source "amazon-ebs" "node" {
     }
   }
 
-  # Packer's own key is none of an image's.
+  # Keep Packer's temporary key out of the image.
   ssh_clear_authorized_keys = true
 }
 

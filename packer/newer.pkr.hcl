@@ -1,4 +1,4 @@
-# What Packer from 1.7 on needs and knows beside mtxfleet.pkr.hcl; 1.6.6 refuses this file.
+# Additions to mtxfleet.pkr.hcl for Packer 1.7 and later. Packer 1.6.6 rejects this file.
 #
 #   packer init packer
 #   packer build -only='tokens.*' -var package=... -var mediamtx=... packer
@@ -16,9 +16,9 @@ build {
   name = "tokens"
 
   source "amazon-ebs.node" {
-    # Machines of this image answer questions for their metadata only with a token.
+    # Instances of this image require a session token for metadata requests (IMDSv2).
     imds_support = "v2.0"
-    # And so does the one that it is made on.
+    # The build instance requires a token too.
     metadata_options {
       http_endpoint               = "enabled"
       http_tokens                 = "required"

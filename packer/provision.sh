@@ -1,8 +1,8 @@
 #!/bin/sh
-# Makes a Debian or Ubuntu machine one that an image is taken of. It may run twice, and needs no network where it is given
-# files and has HAProxy. What is of this one machine goes at the end.
-#   provision.sh PACKAGE MEDIAMTX [MORE...]     each a file, or URL#sha256=SUM; MediaMTX may be the archive of its release;
-#                                               more packages of Debian may go in, such as amazon-ssm-agent
+# Prepares a Debian or Ubuntu machine for imaging, and removes machine-specific data at the end. It is safe to run twice, and
+# needs no network if it is given local files and HAProxy is installed.
+# Usage: provision.sh PACKAGE MEDIAMTX [MORE...]
+# Each argument is a file or URL#sha256=SUM. MEDIAMTX may be a release archive. MORE are additional Debian packages.
 set -eu
 
 here=$(dirname "$0")
@@ -17,7 +17,7 @@ get() {
             echo "${1##*#sha256=}  $2" | sha256sum --check --quiet
             ;;
         *://*)
-            echo "$1 has no checksum; write $1#sha256=SUM" >&2
+            echo "$1 has no checksum; use $1#sha256=SUM" >&2
             return 1
             ;;
         *) cp "$1" "$2" ;;
@@ -36,7 +36,8 @@ for more; do
     shift
 done
 
-# A machine that has just booted may be upgrading itself: apt waits until that is done, and shares no other folder with it.
+# A freshly booted machine may be running unattended upgrades. Wait for the dpkg lock, and use private directories for
+# the rest.
 mkdir -p "$work/lists/partial" "$work/archives/partial"
 export DEBIAN_FRONTEND=noninteractive APT_CONFIG="$work/apt.conf"
 cat >"$APT_CONFIG" <<END
@@ -50,14 +51,14 @@ apt-get --quiet=2 install --reinstall --allow-downgrades "$work"/*.deb
 install -m 755 "$work/mediamtx" /usr/local/bin/mediamtx
 /usr/local/bin/mediamtx --version
 
-# For machines that are load balancers: `mtxfleet balancer` runs it, and nobody else.
+# HAProxy is for machines that become load balancers. Only `mtxfleet balancer` runs it, so its own unit is disabled.
 if ! command -v haproxy >/dev/null; then
     apt-get --quiet=2 update || true
     apt-get --quiet=2 install --no-install-recommends haproxy ||
-        echo "HAProxy cannot be had here: no machine of this image will be a load balancer" >&2
+        echo "Cannot install HAProxy: machines from this image cannot be load balancers" >&2
 fi
 systemctl --quiet disable haproxy 2>/dev/null || true
-# The first boot of an image enables every unit that no preset names.
+# On the first boot of an image, systemd enables every unit that no preset disables.
 install -d /etc/systemd/system-preset
 echo 'disable haproxy.service' >/etc/systemd/system-preset/50-haproxy.preset
 
@@ -66,7 +67,7 @@ if command -v cloud-init >/dev/null; then
     cloud-init clean --logs --seed --machine-id
 else
     : >/etc/machine-id
-    echo "This machine has no cloud-init: let machines of its image make their SSH host keys themselves (ssh-keygen -A)" >&2
+    echo "cloud-init is not installed: machines from this image must generate their own SSH host keys (ssh-keygen -A)" >&2
 fi
-# Which cloud-init leaves out on a machine that it has not set up.
+# Run the cleanup explicitly, because cloud-init skips it on a machine that it did not set up.
 /etc/cloud/clean.d/50-mtxfleet

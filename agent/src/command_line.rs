@@ -1,6 +1,7 @@
-//! The program's command line: parse, build, run.
+//! Defines the command line and dispatches to the subcommands.
 //!
-//! In the library, since a future is compiled where it is polled: in the program all of them would be compiled again.
+//! This code is in the library because a future is compiled in the crate that polls it. In the binary crate, every
+//! subcommand's future would be compiled a second time.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -18,104 +19,104 @@ use crate::config::ConfigErrors;
 use crate::edge::{cloud, http, tls};
 use crate::terminal::output::{say, say_json};
 
-/// Takes MediaMTX servers out of service without losing one video frame.
+/// Take MediaMTX servers out of service without losing a video frame.
 #[derive(Debug, Parser)]
 #[command(version)]
 pub(crate) enum Command {
-    /// Set this machine up as a node: writes its configuration, its secrets and mediamtx.yml.
+    /// Set this machine up as a node by writing its configuration, secrets and mediamtx.yml.
     Init(init::Init),
-    /// Print what another machine needs to join this one's fleet; `mtxfleet init --from -` takes it.
+    /// Print the configuration and secrets that another machine passes to `mtxfleet init --from -` to join this fleet.
     Invite(init::Invite),
-    /// Run beside a MediaMTX server.
+    /// Run the agent for the MediaMTX server on this machine.
     Agent(agent::Agent),
-    /// Take a node out of service, in five phases.
+    /// Move a node's cameras and readers to other nodes and take it out of service.
     Drain(drain::Drain),
-    /// Cancel a drain, or bring a drained node back.
+    /// Cancel a drain, or return a drained node to service.
     Undrain(OfNode),
-    /// Change settings of MediaMTX that wait until nobody is connected: drain each node, and bring it back.
+    /// Apply pending MediaMTX settings by draining and undraining one node at a time.
     Apply(apply::Apply),
-    /// Show the fleet.
+    /// Show the health of the fleet and its nodes.
     Status(status::Status),
-    /// Show every stream and who reads it where.
+    /// List streams with their owners and readers.
     Streams(Listing),
-    /// Show what AI workers say of themselves: moves, losses, how far they are behind.
+    /// List AI workers with their handovers, lost frames and backlog.
     Workers(Listing),
-    /// Show what the orchestrators decided, and why; also why nothing is done.
+    /// Show recent autoscaling decisions and their reasons.
     Decisions(decisions::Decisions),
-    /// Let a role's orchestrator decide and do nothing, until it is resumed.
+    /// Pause autoscaling for a role. Decisions are still recorded but not carried out.
     Pause(control::OfRole),
-    /// Let a role's orchestrator act again.
+    /// Resume autoscaling for a role.
     Resume(control::OfRole),
-    /// Replace all machines of a role, one at a time, each drained before: for a new image.
+    /// Drain and replace cloud instances one at a time, for example to roll out a new image.
     Renew(control::Renew),
-    /// Keep a node: no plan drains it.
+    /// Prevent autoscaling from draining a node.
     Protect(OfNode),
-    /// Let plans drain a node again.
+    /// Allow autoscaling to drain a protected node again.
     Unprotect(OfNode),
-    /// Show how available clusters, nodes and streams were, over a day, a week and a month.
+    /// Show the uptime of clusters, nodes and streams over the last day, week and month.
     Availability(Listing),
-    /// Miss a camera, or a load balancer, no more that was removed for good.
+    /// Stop reporting a decommissioned camera or load balancer as missing.
     Forget(forget::Forget),
-    /// Serve streams locally, over URLs that never break, to programs that know nothing of the fleet.
+    /// Run a local RTSP server whose streams continue through drains, for clients such as ffmpeg or OpenCV.
     Relay(relay::Relay),
-    /// Stand in front of the fleet: viewers keep one connection while nodes come, drain and die.
+    /// Run a load balancer that keeps RTSP clients connected while nodes join, drain or fail.
     Balancer(balancer::Balancer),
     #[command(hide = true)]
     BalancerRtsp(balancer::BalancerRtsp),
-    /// Print the mediamtx.yml or haproxy.cfg that fits a configuration.
+    /// Generate mediamtx.yml or haproxy.cfg.
     Render(render::Render),
-    /// Try a scaling policy on weeks of virtual time, beside its peers.
+    /// Simulate a scaling policy over weeks of load and compare it with other autoscalers.
     Simulate(simulate::Simulate),
-    /// Start and end nodes on this machine, as a cloud's autoscaling groups do.
+    /// Emulate cloud autoscaling groups by running nodes on this machine.
     LocalCloud(local_cloud::LocalCloud),
-    /// Print what AWS passed to this machine at its launch.
-    // The metadata service is asked at its own address, or at `AWS_EC2_METADATA_SERVICE_ENDPOINT`; and again while it does not answer: a
-    // machine that boots may be early.
+    /// Print the user data of this AWS instance.
+    // Queries the metadata service at its default address or at `AWS_EC2_METADATA_SERVICE_ENDPOINT`. Retries while the
+    // service does not respond, which can happen early in boot.
     UserData,
-    /// Print a secret of AWS Secrets Manager, as this machine's role may read it.
-    // What its user data must not hold. Its metadata service says which role it has, and in which region it is.
+    /// Print a secret from AWS Secrets Manager, using this instance's IAM role.
+    // This keeps secrets out of the user data. The role and region come from the metadata service.
     Secret {
-        /// Name or ARN.
+        /// Name or ARN of the secret.
         id: String,
     },
-    /// Send this machine's journal to CloudWatch Logs, as it is written.
-    // Its stream there is named after the instance. It fails where AWS takes nothing for minutes.
+    /// Stream this machine's systemd journal to CloudWatch Logs.
+    // The log stream is named after the instance. The command fails if AWS accepts no entries for several minutes.
     SendLogs {
-        /// Of CloudWatch Logs; it has to be there.
+        /// Name of an existing CloudWatch Logs group.
         group: String,
-        /// A file that keeps how far it has come.
+        /// File that stores the journal position, so that a restart continues from there.
         #[arg(long)]
         cursor: Option<PathBuf>,
     },
-    /// Check a configuration file, and say everything that is wrong with it.
+    /// Validate a configuration file and report all errors.
     CheckConfig(check_config::CheckConfig),
-    /// Show and change what is the same for all nodes.
+    /// Show and change the fleet settings, which apply to all nodes.
     #[command(subcommand)]
     Settings(settings::Settings),
-    /// Say who may publish and watch, on all nodes.
+    /// Manage the users that may publish and watch streams.
     #[command(subcommand)]
     User(user::User),
-    /// Say which cameras the fleet connects to.
+    /// Manage the cameras that the fleet pulls.
     #[command(subcommand)]
     Camera(camera::Camera),
-    /// Let nobody in any more without a login.
+    /// Require authentication for all new connections.
     Close(close::Close),
-    /// Have an agent read its configuration again.
+    /// Reload an agent's configuration.
     Reload(OfNode),
-    /// Print what makes a shell complete commands and flags.
+    /// Print a shell completion script.
     Completions { shell: clap_complete::Shell },
-    /// Write the manual pages of all commands.
+    /// Generate manual pages for all commands.
     Man(man::Man),
     /// Print the OpenAPI document of the agent's HTTP API.
     #[command(name = "openapi")]
     OpenApi,
-    /// Hash a viewer's or a camera's password, for agent.toml.
+    /// Hash a camera's or viewer's password for use in agent.toml.
     HashPassword,
-    /// Let viewers and cameras in while the agent is away, where MediaMTX has to ask.
+    /// Run the authentication fallback, which authenticates clients for MediaMTX while the agent is down.
     Doorman(doorman::Doorman),
 }
 
-/// One thread: an agent has little to do, and must cost little.
+/// Runs the command on a single-threaded runtime, which is enough for an agent and keeps its footprint small.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> ExitCode {
     ExitCode::from(ended(run(Command::parse()).await))
@@ -148,7 +149,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Simulate(simulate) => simulate.run(),
         Command::LocalCloud(cloud) => cloud.run().await,
         Command::UserData => {
-            let none = "this machine was launched without user data; write it in its launch template";
+            let none = "this instance has no user data; add it to the launch template";
             say(cloud::user_data().await?.context(none)?)
         }
         Command::Secret { id } => say(cloud::secret(&id).await?),
@@ -171,20 +172,20 @@ async fn run(command: Command) -> anyhow::Result<()> {
     }
 }
 
-/// The exit code, after whatever there is to say.
+/// Prints the error, if there is one, and returns the exit code.
 fn ended(done: anyhow::Result<()>) -> u8 {
     let Err(error) = done else { return 0 };
     eprint!("{}", complaint(&error));
     exit::of(&error).map_or(1, |exit| exit as u8)
 }
 
-/// For standard error.
+/// Formats an error for standard error.
 fn complaint(error: &anyhow::Error) -> String {
     if error.downcast_ref::<Ended>().is_some_and(|ended| ended.text.is_empty()) {
         return String::new();
     }
     let Some(errors) = error.downcast_ref::<ConfigErrors>() else { return format!("mtxfleet: {error:#}\n") };
-    // Errors of a configuration begin with file and line, which editors jump to.
+    // Give configuration errors no prefix, because editors jump to a leading file name and line number.
     let contexts = error.chain().take_while(|cause| !cause.is::<ConfigErrors>());
     contexts.map(|context| format!("mtxfleet: {context}\n")).chain([format!("{errors}\n")]).collect()
 }

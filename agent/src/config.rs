@@ -1,9 +1,10 @@
-//! The agent's configuration: one TOML file, all of its errors at once, each with its line and what to write.
+//! Loads and validates the agent's configuration, which is one TOML file merged with the fleet settings.
 //!
-//! Each part reads its own section, and says there what its keys mean: `docs/ref/config.md` is made of that.
+//! Each component reads its own section and describes its keys there. `docs/ref/config.md` is generated from those
+//! descriptions.
 //!
-//! Nothing is fail-first: a section asks its [`section::Section`] for each key, which notes an error and goes on, and
-//! what nobody asked for is an unknown key.
+//! Parsing does not stop at the first error. [`section::Section`] records each error with its line and a suggested fix,
+//! and any key that no component read is reported as unknown.
 
 use std::path::{Path, PathBuf};
 
@@ -45,12 +46,12 @@ pub use mtxfleet_node::inventory::{CameraFields, Inventory, LONGEST_INVENTORY};
 pub use orchestrator::{OrchestratorSection, Policies};
 pub use overlay::{FLEETS, Own};
 
-/// Everything that an operator can set, checked.
+/// The complete, validated configuration of an agent.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub node: NodeSection,
     pub cluster: Cluster,
-    /// `[access]` (none: whoever reaches the ports may publish and watch).
+    /// The `[access]` section. Without it, anyone who can reach the ports may publish and watch.
     pub access: Option<Access>,
     pub mediamtx: MediaMtxSection,
     pub gossip: GossipSection,
@@ -59,75 +60,77 @@ pub struct Config {
     pub resolver: ResolverSection,
     pub distribution: Distribution,
     pub balancer: Balancer,
-    /// `[drain]`, with `expected_pollers` and `quiet` of `[balancer.haproxy]` in it.
+    /// The `[drain]` section, plus `expected_pollers` and `quiet` from `[balancer.haproxy]`.
     pub drain: mtxfleet_drain::DrainSettings,
-    /// `drain.on_complete = "exit"`: the agent ends when a drain has.
+    /// True if `drain.on_complete` is `"exit"`, which makes the agent exit after a drain.
     pub exit_when_drained: bool,
-    /// `[cloud]` (none: the fleet neither grows nor ends machines).
+    /// The `[cloud]` section. Without it, the fleet neither launches nor terminates instances.
     pub cloud: Option<Cloud>,
-    /// `[archive]` (none: recordings end with their machine, or when MediaMTX deletes them).
+    /// The `[archive]` section. Without it, recordings exist only on the node's disk until MediaMTX deletes them.
     pub archive: Option<Archive>,
     pub orchestrator: OrchestratorSection,
-    /// `[ingestion]` and `[distribution]`, with `orchestrator.dry_run` in them.
+    /// The scaling policies from `[ingestion]` and `[distribution]`, with `orchestrator.dry_run` applied.
     pub policies: Policies,
-    /// `[cameras]` (none: cameras publish, and none is pulled).
+    /// The `[cameras]` section. Without it, the fleet pulls no cameras.
     pub cameras: Option<Cameras>,
     pub webhooks: Vec<WebhookSettings>,
     pub log: Log,
-    /// What the node's own file says in the place of the fleet's settings.
+    /// The fleet-wide keys that the node's own file overrides.
     pub own: Own,
-    /// By which another file is compared.
+    /// The raw value of every key, which a reload compares to find changes.
     pub values: Values,
 }
 
 impl Config {
-    /// What works, and is perhaps not what is meant.
+    /// Returns warnings about settings that are valid but probably unintended.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let instance = (self.cloud.is_some() && self.node.instance.is_none()).then_some(
-            "[cloud] is configured, and node.instance is not set, nor MTXFLEET_INSTANCE in the agent's environment. If a \
-             cloud started this machine, it will neither end when it is drained nor be replaced when it is dead.",
+            "[cloud] is configured, but neither node.instance nor MTXFLEET_INSTANCE is set. If this machine \
+             is a cloud instance, it will not be terminated after a drain or replaced after a failure.",
         );
         let HttpSection { tokens, worker_tokens, .. } = &self.http;
         let have_own = worker_tokens.iter().any(|token| !tokens.contains(token));
         let worker_token = (!tokens.is_empty() && !have_own).then_some(
-            "workers have no token of their own, so they need http.token, with which they could order drains. Set \
-             http.worker_token.",
+            "workers have no token of their own, so they must use http.token, which also allows them to \
+             drain nodes. Set http.worker_token.",
         );
         let rendered = &self.mediamtx.rendered;
         let has_players = rendered.hls.is_some() || rendered.webrtc.is_some();
-        // A cloud's template gives both roles the same settings.
+        // Do not warn on cloud instances, where one template gives both roles the same settings.
         let players = (has_players && self.node.role == Role::Ingestion && self.cloud.is_none()).then_some(
-            "mediamtx.hls and mediamtx.webrtc do nothing on an ingestion node. Write them into the agent.toml of distribution \
-             nodes.",
+            "mediamtx.hls and mediamtx.webrtc have no effect on an ingestion node. Set them in the \
+             agent.toml of distribution nodes.",
         );
         let fixed = [instance, worker_token, players, self.open_to_all()].into_iter().flatten().map(str::to_owned);
         fixed.chain(self.mixed_families(None))
     }
 
-    /// What to say where nobody needs a login.
+    /// Returns a warning if clients can publish without authentication.
     pub fn open_to_all(&self) -> Option<&'static str> {
         match &self.access {
             None => Some(
-                "anybody who reaches MediaMTX's ports may publish, in the place of a camera too, and watch; [access] says who may.",
+                "authentication is off: anyone who can reach MediaMTX's ports can watch, publish or \
+                 impersonate a camera. Add users to [access].",
             ),
             Some(access) if access.lets_anybody(Action::Publish) => Some(
-                "anybody who reaches MediaMTX's ports may publish, in the place of a camera too: an [[access.user]] may that has \
-                 neither name nor networks; give it either.",
+                "anyone who can reach MediaMTX's ports can publish or impersonate a camera, because an \
+                 [[access.user]] with publish permission has neither a name nor networks. Set one of them.",
             ),
             Some(_) => None,
         }
     }
 
     /// # Errors
-    /// Every error of the file, or the one that kept it from being read.
+    /// Fails if the file cannot be read, or with every error that it contains.
     pub fn load(path: &Path) -> Result<Self, ConfigErrors> {
         Self::load_on(path, None)
     }
 
-    /// `machine`: what its cloud says of it, where the file leaves that to the cloud.
+    /// Like [`Config::load`], but takes defaults from the instance metadata in `machine`. If the newest saved fleet
+    /// settings conflict with the file, falls back to older versions.
     ///
     /// # Errors
-    /// As [`Config::load`].
+    /// Fails in the same cases as [`Config::load`].
     pub fn load_on(path: &Path, machine: Option<Machine>) -> Result<Self, ConfigErrors> {
         let file = path.display().to_string();
         let text = read_file(path)?;
@@ -148,10 +151,10 @@ impl Config {
         })
     }
 
-    /// The same over these settings of the fleet; `None`: nobody has said which it has.
+    /// Loads the file on top of the given fleet settings. `None` means that the fleet settings are not known yet.
     ///
     /// # Errors
-    /// As [`Config::load`], and those of `fleets`.
+    /// Fails like [`Config::load`], and also on errors in `fleet_settings`.
     pub fn load_over(path: &Path, machine: Option<Machine>, fleets: Option<&str>) -> Result<Self, ConfigErrors> {
         let text = read_file(path)?;
         read(
@@ -162,23 +165,24 @@ impl Config {
         )
     }
 
-    /// The orchestrator that this node stands for, when the fleet has any.
+    /// Returns the orchestrator that this node would run if elected, or `None` if orchestration is disabled.
     pub fn orchestrator(&self) -> Option<mtxfleet_leader::Orchestrator> {
         self.orchestrator.enabled.then(|| self.policies.orchestrator(self.node.role))
     }
 
-    /// `file_name` is for the errors, and files that it names (`key_file`, `token_file`) are sought from its folder.
+    /// Parses a configuration. `file_name` appears in errors, and relative paths such as `key_file` are resolved
+    /// against its directory.
     ///
     /// # Errors
-    /// Every error of the text.
+    /// Fails with every error in the text.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, ConfigErrors> {
         read(text, file_name, None, Fleets::Unknown)
     }
 
-    /// The same over these settings of the fleet.
+    /// Like [`Config::parse`], but on top of the given fleet settings.
     ///
     /// # Errors
-    /// Every error of the two texts.
+    /// Fails with every error in either text.
     pub fn parse_over(text: &str, file_name: &str, fleets: &str) -> Result<Self, ConfigErrors> {
         read(text, file_name, None, Fleets::Known(fleets))
     }
@@ -206,7 +210,7 @@ fn read_file(path: &Path) -> Result<String, ConfigErrors> {
     std::fs::read(path).and_then(text_of).map_err(unreadable)
 }
 
-/// The settings that the fleet had when the agent of this file heard of them last, and those before.
+/// Returns the versions of the fleet settings that this file's agent has saved, newest first.
 fn fleets_on_disk(text: &str, path: &Path) -> Vec<String> {
     with_state_dir(text, path, disk::texts)
 }
@@ -223,7 +227,7 @@ fn with_state_dir<T: Default>(text: &str, path: &Path, inspect: impl FnOnce(&Pat
     cluster.map(|cluster| inspect(&state_dir, folder, &cluster)).unwrap_or_default()
 }
 
-/// `[http]` of a file that may be refused for something else; `None`: that section cannot be read either.
+/// Reads only `[http]`, from a file that may have errors elsewhere. Returns `None` if that section is invalid too.
 pub(crate) fn http_of(path: &Path) -> Option<HttpSection> {
     let text = std::fs::read(path).and_then(text_of).ok()?;
     let behind = overlay::behind(&text, fleets_on_disk(&text, path).first().map_or("", String::as_str));
@@ -251,7 +255,7 @@ fn read(text: &str, file_name: &str, machine: Option<Machine>, fleets: Fleets<'_
     let config = config.map(|config| Config { values: reader.values(), own, ..config });
     let mut errors = reader.finish();
     if !syntax.is_empty() || !wrong.is_empty() {
-        // What stands in a line that could not be read is not missing.
+        // A key that seems to be missing may be on a line with a syntax error.
         errors.retain(|error| !error.missing);
     }
     match config {
@@ -308,7 +312,8 @@ fn sections(
     let knows_fleets = matches!(fleets, Fleets::Known(_));
     let is_closed = access.is_none() && !knows_fleets && cluster.as_ref().is_some_and(|cluster| cluster.starts_closed);
     if is_closed {
-        // No key changes where the fleet turns out to have no `[access]`, and a reload has to take that all the same.
+        // Record a pseudo-value. If the fleet turns out to have no `[access]`, no real key changes, but the reload must
+        // still open access.
         root.note("access", "closed");
     }
     let let_go_after = cameras.as_ref().map_or(drain.settings.let_go_after, |cameras| cameras.settings.let_go_after);
@@ -344,7 +349,7 @@ fn sections(
     })
 }
 
-/// Every key of `agent.toml`.
+/// Returns the description of every key in `agent.toml`.
 #[cfg(test)]
 pub(crate) fn reference() -> mtxfleet_config_reader::reference::Reference {
     section::reference(|root| _ = sections(root, None, Fleets::Unknown, None))

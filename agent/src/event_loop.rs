@@ -1,6 +1,7 @@
-//! The one task that owns the [`Node`]: select, apply, perform. It awaits and decides nothing.
+//! The task that owns the [`Node`]. It waits for the next event, applies the event to the node, and performs the
+//! resulting effects. It makes no decisions itself.
 //!
-//! Whatever is slow (MediaMTX, Redis, webhooks) runs in its edge's own task and comes back as an event.
+//! Slow work, such as calls to MediaMTX, Redis or webhooks, runs in the adapter's own task and returns as an event.
 
 pub(crate) mod edges;
 mod lines;
@@ -26,13 +27,14 @@ use crate::node::event::{Event, Ticket, Via};
 use crate::node::{Node, Now};
 use edges::Edges;
 
-/// A step of a drain.
+/// The tick interval during a drain.
 const BRISK: Duration = Duration::from_millis(100);
-/// Machine figures are read this often.
+/// How often the machine's metrics are sampled.
 const MACHINE_EVERY: Duration = Duration::from_secs(1);
-/// Passing on a report, and leaving.
+/// The timeout for each flush during shutdown.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
-/// An agent that ends with its drain, or with its machine, still shows the record for this long: `mtxfleet drain --wait` looks every 250 ms.
+/// After a drain, a stopping agent serves the drain record for this long, so that `mtxfleet drain --wait` sees it. That
+/// command polls every 250 ms.
 const LAST_LOOK: Duration = Duration::from_secs(1);
 
 pub(crate) struct EventLoop {
@@ -43,30 +45,30 @@ pub(crate) struct EventLoop {
     pace: watch::Sender<Pace>,
     answers: HashMap<Ticket, oneshot::Sender<Result<DrainView, DrainRefusal>>>,
     tickets: u64,
-    /// What effects brought about, for the node to hear next.
+    /// Events that effects produced, which the node receives next.
     happened: VecDeque<Event>,
-    /// The drain as it is to be on disk, and is not yet.
+    /// Drain state that has not been written to disk yet.
     unsaved: Option<Option<Saved>>,
-    /// Answered once what they ordered is done.
+    /// Responses to send once the node has handled the current request.
     controls: Vec<Waiting>,
     machine_read: Option<Instant>,
     shown: Option<Instant>,
     /// Whether this node was the orchestrator of its role after the last event.
     acted: bool,
-    /// A lease is free, and the others have not been told.
+    /// True if this node has released its lease and has not gossiped that yet.
     is_lease_free: bool,
     exit: bool,
 }
 
-/// An agent that nobody hears must not keep a lease, nor be taken for one that is well.
+/// The gossip task has stopped. The agent must exit, because an isolated agent must not hold a lease or appear healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "gossip has ended, so this agent hears nobody and nobody hears it; it ends, to be started again (systemd does that with \
-     Restart=on-failure), and the log says above why"
+    "gossip has stopped, so this agent is cut off from its peers; exiting so that it can be restarted \
+     (systemd does this with Restart=on-failure). See the log above for the cause"
 )]
 pub struct GossipEnded;
 
-/// Answers an order that nothing can refuse.
+/// Sends the response to a request that the node cannot refuse.
 type Waiting = Box<dyn FnOnce(&Node)>;
 
 impl EventLoop {
@@ -90,10 +92,10 @@ impl EventLoop {
         }
     }
 
-    /// Runs until `stop` resolves, or a drain has ended and the configuration says that the agent ends then.
+    /// Runs until `stop` completes, or until a drain ends and `drain.on_complete` is `"exit"`.
     ///
     /// # Errors
-    /// [`GossipEnded`], with everything given back that another node can take up.
+    /// Returns [`GossipEnded`] if gossip stops. Leases are released first, so that another node can take over.
     pub async fn run(mut self, first: Vec<Effect>, stop: impl Future<Output = ()>) -> Result<(), GossipEnded> {
         self.perform(first).await;
         let mut ended = Ok(());
@@ -147,11 +149,11 @@ impl EventLoop {
             let effects = self.node.apply(self.now(), event);
             self.perform(effects).await;
         }
-        // Who hears of it now asks for it at once, and need not find out at its next ask.
+        // Gossip immediately, so that another candidate takes the lease without waiting for its next attempt.
         if std::mem::take(&mut self.is_lease_free) {
             self.edges.fleet.gossip.tell().await;
         }
-        // Who orchestrates is looked for by those that miss one.
+        // Log changes of leadership, which operators search for when an orchestrator is missing.
         let acts = self.node.acts(self.clock.mono());
         if std::mem::replace(&mut self.acted, acts) != acts {
             let what = if acts { "this node is" } else { "this node is no longer" };
@@ -162,8 +164,8 @@ impl EventLoop {
         self.controls.drain(..).for_each(|answer| answer(&self.node));
     }
 
-    /// Copies what the HTTP API shows. Not at every event: most looks at the API are seconds apart, and in a large
-    /// fleet the copy costs more than the event.
+    /// Publishes a snapshot of the node for the HTTP API. This does not happen on every event, because API requests are
+    /// usually seconds apart and in a large fleet the copy costs more than the event.
     fn show(&mut self) {
         let now = self.now();
         self.shown = Some(Instant::now());
@@ -237,7 +239,8 @@ impl EventLoop {
         }
     }
 
-    /// With what the node says once it has taken the order. Who asked may have gone by then.
+    /// Queues a response that is computed after the node has handled the request. The client may have disconnected by
+    /// then.
     fn then_answer<T: 'static>(&mut self, to: oneshot::Sender<T>, says: impl FnOnce(&Node) -> Option<T> + 'static) {
         self.controls.push(Box::new(|node| {
             if let Some(answer) = says(node) {
@@ -269,7 +272,7 @@ impl EventLoop {
         }
     }
 
-    /// When the node wants to be asked next, between two ticks.
+    /// Returns the node's next deadline, which may fall between two ticks.
     fn wake(&self) -> Instant {
         let now = self.clock.mono();
         let wait = self.node.wake().map_or(Duration::from_secs(1), |wake| wake.since(now));
@@ -280,7 +283,8 @@ impl EventLoop {
         Now { mono: self.clock.mono(), wall: Clock::wall() }
     }
 
-    /// Stopping is not draining: the media goes on, and the load balancers keep the last word they heard.
+    /// Shuts the agent down. This is not a drain: MediaMTX keeps serving, and load balancers keep the last state that
+    /// they received.
     async fn stop(mut self) {
         let effects = self.node.stop(self.now());
         let is_release = |effect: &Effect| matches!(effect, Effect::Lease(order) if order.ask.is_release());
@@ -298,7 +302,7 @@ impl EventLoop {
         if self.exit || self.node.is_offline() {
             tokio::time::sleep(LAST_LOOK).await;
         }
-        // A drained node is gone for good, unless its machine was to be kept; anyone else may be back in a moment.
+        // A drained node leaves permanently, unless the drain kept its machine. Any other node may return soon.
         if self.node.leaves_for_good() {
             self.edges.fleet.gossip.leave().await;
         } else {

@@ -1,5 +1,5 @@
-//! Every parser of what comes from outside, as a function of bytes that may be anything: `fuzz/` has a target for each, and the test
-//! below tries them all in a moment. None may panic, or take memory that the bytes do not pay for.
+//! Fuzzing entry points for every parser of untrusted input. `fuzz/` has a target for each, and the tests below run
+//! them all briefly. No parser may panic, or allocate memory out of proportion to its input.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -19,16 +19,17 @@ use mtxfleet_wire::{
 
 use crate::config::{ClusterKey, Inventory};
 
-/// What a reader sends to the relay.
+/// Parses the RTSP messages that a reader sends to the relay.
 pub fn relay(bytes: &[u8]) {
     let mut messages = MessageReader::new(bytes);
     while let Some(Ok(Some(_))) = messages.next().now_or_never() {}
 }
 
-/// A file of MediaMTX's recordings, perhaps damaged.
+/// Parses a MediaMTX recording, which may be corrupt.
 pub fn recording(bytes: &[u8]) {
     let mut file = bytes.to_vec();
-    // The examples are of ffmpeg, which has a box of the same length in the place of MediaMTX's own.
+    // The seed files come from ffmpeg, which writes a `meta` box where MediaMTX writes an `mtxi` box of the same
+    // length.
     if let Some(at) = bytes.windows(4).position(|kind| kind == b"meta") {
         file[at..at + 4].copy_from_slice(b"mtxi");
     }
@@ -42,7 +43,7 @@ pub fn recording(bytes: &[u8]) {
     let _ = file.chunks(1000).try_for_each(|piece| cut.push(piece).map(drop));
 }
 
-/// Records in Redis, events and reports.
+/// Parses Redis records, events and worker reports.
 pub fn registry(bytes: &[u8]) {
     let _ = serde_json::from_slice::<NodeRecord>(bytes);
     let _ = serde_json::from_slice::<StreamRecord>(bytes);
@@ -55,13 +56,13 @@ pub fn registry(bytes: &[u8]) {
     }
 }
 
-/// One camera of an inventory in Redis. No file is there for it to read.
+/// Parses one camera of a Redis inventory. The password directory does not exist, so no file is read.
 pub fn inventory(bytes: &[u8]) {
     let fields = [("camera".to_owned(), String::from_utf8_lossy(bytes).into_owned())].into();
     let _ = Inventory::of_fields(&fields, Path::new("/nowhere"), &ClusterKey::new([1; 32]));
 }
 
-/// An operator's own settings of MediaMTX.
+/// Parses an operator's additional MediaMTX settings.
 pub fn settings(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
         let _ = mediamtx_config::Document::parse(text);
@@ -79,7 +80,7 @@ mod tests {
         events,
     ];
 
-    /// What each of them takes, to be damaged.
+    /// Valid inputs for the parsers, which the test corrupts.
     const GOOD: [&[u8]; 13] = [
         b"DESCRIBE rtsp://127.0.0.1:8700/site/cam1 RTSP/1.0\r\nCSeq: 3\r\nContent-Length: 4\r\n\r\nbody$\x00\x00\x02ab",
         b"\x00\x00\x00\x10ftypiso6\x00\x00\x00\x00\x00\x00\x00\x10moov\x00\x00\x00\x08mvhd\x00\x00\x00\x08moof",
@@ -103,7 +104,7 @@ mod tests {
         }
 
         #[test]
-        fn nor_does_any_damage(good in 0..GOOD.len(), at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>()) {
+        fn corrupted_input_does_not_make_a_parser_panic(good in 0..GOOD.len(), at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>()) {
             let mut bytes = GOOD[good].to_vec();
             let at = at.index(bytes.len());
             bytes[at] = byte;

@@ -1,6 +1,8 @@
-//! The sidecar agent beside every MediaMTX server. `ARCHITECTURE.md` is the map.
+//! The `mtxfleet` binary: the sidecar agent that runs alongside each MediaMTX server, and the commands that operate a
+//! fleet. See `ARCHITECTURE.md` for an overview.
 //!
-//! [`node`] decides and never awaits; `event_loop` awaits and decides nothing; `edge` touches the outside.
+//! [`node`] makes every decision and performs no I/O. `adapter` contains the I/O code, and `event_loop` passes events
+//! and effects between the two.
 
 mod command;
 pub mod command_line;

@@ -1,13 +1,15 @@
-//! `mtxfleet`.
+//! The entry point of the `mtxfleet` binary. It sets up the allocator and calls the command line in the library.
 
 use std::process::ExitCode;
 
-/// A quarter of an agent's time went to glibc's allocator: gossip and the server's lists are many short-lived pieces.
+/// With glibc's allocator, allocation took a quarter of the agent's CPU time. Gossip and MediaMTX's listings create
+/// many short-lived objects.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // In pages of 2 MiB, which that allocator asks for and Debian gives unasked, a third of an agent's memory would be empty.
+    // mimalloc requests 2 MiB pages and Debian enables them by default, which would waste a third of the agent's
+    // memory.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     mtxfleet::command_line::main()
 }

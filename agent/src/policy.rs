@@ -1,4 +1,5 @@
-//! Scaling policies: how `[ingestion]` and `[distribution]` say them, and how they would have done (`mtxfleet simulate`).
+//! Reads scaling policies from the `[ingestion]` and `[distribution]` sections. The `simulate` submodule evaluates a
+//! policy against simulated load.
 
 mod keys;
 pub mod simulate;
@@ -10,10 +11,10 @@ use mtxfleet_config_reader::{ConfigErrors, units};
 use mtxfleet_leader::engine::{Policy, Schedule};
 use mtxfleet_wire::Role;
 
-/// The policy in `[ingestion]` or `[distribution]`; what does not stand there is as in `policy`. At least `least` nodes are to
-/// stay in service whoever drains one, as `cluster.min_ROLE` says; `None`: nobody knows how many.
+/// Reads the policy in `[ingestion]` or `[distribution]`, with `policy` supplying the defaults. `cluster_min` is the
+/// value of `cluster.min_ROLE`, or `None` if it is unknown.
 pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, least: Option<u32>) -> Policy {
-    section.about("How this cluster is [sized](simulate.md#the-rule).");
+    section.about("The [scaling policy](simulate.md#the-rule) of this role.");
     let least_key = format!("cluster.min_{role}");
     policy.min = least.unwrap_or(policy.min).max(1);
     let has_good_keys = keys::read(section, &mut policy, &format!("`{least_key}`"));
@@ -25,20 +26,20 @@ pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, least: Opti
     let under = |min: u32| least.filter(|least| min < *least);
     if let Some(least) = under(policy.min) {
         let problem =
-            format!("{} is below {least_key}, {least}, under which no drain is admitted; raise it", policy.min);
+            format!("{} is below {least_key} ({least}), which no drain may go under; raise it", policy.min);
         section.refuse("min", problem);
         return policy;
     }
     for schedule in &policy.schedules {
         if let Some(least) = schedule.min.and_then(under) {
             let problem =
-                format!("{:?}: its min is below {least_key}, {least}, under which no drain is admitted", schedule.name);
+                format!("{:?}: its min is below {least_key} ({least}), which no drain may go under; raise it", schedule.name);
             section.refuse("schedule", problem);
             return policy;
         }
     }
     for error in policy.errors() {
-        // The key that the file has, when two do not fit each other.
+        // If two keys conflict, report the error on the one that the file sets.
         let key = match error.key {
             "min" if !section.has("min") => "max",
             "schedules" => "schedule",
@@ -49,35 +50,36 @@ pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, least: Opti
     policy
 }
 
-/// `[[ingestion.schedule]]`, `[[distribution.schedule]]`. `nodes` and `spare`: what may be written.
+/// Reads one `[[ingestion.schedule]]` or `[[distribution.schedule]]` table. `nodes` and `spare` are the allowed ranges.
 fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeInclusive<f64>) -> Option<Schedule> {
-    section.about("Other bounds at certain times.");
+    section.about("Overrides the policy's limits at scheduled times.");
     let text = |text: &str| Ok(text.to_owned());
-    let name = section.key("name", "Named in decisions.").required("match day", text);
+    let name = section.key("name", "Name of the schedule, as shown in decisions.").required("match day", text);
     let cron = section
-        .key("cron", "When it begins: minute, hour, day of the month, month, day of the week.")
+        .key("cron", "Start times as a cron expression: minute, hour, day of month, month, day of week.")
         .required("0 14 * * 6", text);
     let time_zone = section
-        .key("time_zone", "Of `cron`, such as `Europe/Berlin`; daylight saving time is followed.")
+        .key("time_zone", "Time zone of `cron`, such as `Europe/Berlin`. Daylight saving time is taken into account.")
         .text("UTC", text);
     let lasts =
-        section.key("lasts", "It holds for so long from each beginning: 1m to 31d.").required("6h", units::duration);
-    // Those that are absent are as the policy has them.
+        section.key("lasts", "How long the schedule stays active after each start, from 1m to 31d.").required("6h", units::duration);
+    // Unset keys keep the policy's values.
     let min = section
-        .key("min", "In the place of the policy's while it holds; of several schedules the most.")
+        .key("min", "Replaces the policy's `min` while the schedule is active. If schedules overlap, the highest value \
+         applies.")
         .optional_integer(nodes.clone());
-    let max = section.key("max", "The same.").optional_integer(nodes);
-    let spare = section.key("spare", "The same.").optional_number(spare);
-    let inhibit_scale_down = section.key("inhibit_scale_down", "Nothing shrinks while it holds.").flag(false);
+    let max = section.key("max", "Replaces the policy's `max` while the schedule is active. If schedules overlap, the highest value applies.").optional_integer(nodes);
+    let spare = section.key("spare", "Replaces the policy's `spare` while the schedule is active. If schedules overlap, the highest value applies.").optional_number(spare);
+    let inhibit_scale_down = section.key("inhibit_scale_down", "Do not remove nodes while the schedule is active.").flag(false);
     let (min, max) = (min.map(|nodes| nodes as u32), max.map(|nodes| nodes as u32));
     Some(Schedule { name: name?, cron: cron?, time_zone, lasts: lasts?, min, max, spare, inhibit_scale_down })
 }
 
-/// One role's policy out of an agent's configuration, of which nothing else is looked at; it may have no more than that
-/// section. What does not stand there is as in `defaults`.
+/// Reads one role's policy from an agent's configuration and ignores the rest. The file may consist of that section
+/// alone. Unset keys come from `defaults`.
 ///
 /// # Errors
-/// Every error of the section.
+/// Fails with every error in the section.
 fn policy_of(text: &str, file_name: &str, role: Role, defaults: Policy) -> Result<Policy, ConfigErrors> {
     section::read(text, file_name, |root| {
         let cluster = root.table("cluster");
@@ -85,7 +87,7 @@ fn policy_of(text: &str, file_name: &str, role: Role, defaults: Policy) -> Resul
             Role::Ingestion => "min_ingestion",
             Role::Distribution => "min_distribution",
         };
-        // A section alone says nothing of the cluster; in a whole file the key has its default.
+        // Without a `[cluster]` section the minimum is unknown. With one, the key's default applies.
         let least = cluster.is_there().then(|| cluster.key(min, "").integer(defaults.min.into(), 0..=1000));
         let least = least.filter(|_| cluster.is_good());
         let section = root.table(role.as_str());
@@ -98,10 +100,10 @@ fn policy_of(text: &str, file_name: &str, role: Role, defaults: Policy) -> Resul
     })
 }
 
-/// `[[schedules]]` of a file that has the keys of one policy and no sections, as `mtxfleet simulate` takes it, too.
+/// Reads `[[schedules]]` from a flat policy file without sections, which `mtxfleet simulate` also accepts.
 ///
 /// # Errors
-/// All that cannot be read of them. What they are worth is for [`Policy::errors`] to say.
+/// Fails with every parse error. [`Policy::errors`] validates the values later.
 fn schedules(text: &str, file_name: &str) -> Result<Vec<Schedule>, ConfigErrors> {
     let any = |section: &Section<'_>| schedule(section, 0..=u32::MAX.into(), f64::MIN..=f64::MAX);
     section::read(text, file_name, |root| {

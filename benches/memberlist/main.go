@@ -1,9 +1,9 @@
-// One member of a memberlist cluster with its LAN defaults, for the bench `detection`:
+// Runs one member of a memberlist cluster with the default LAN settings, for the `detection` benchmark:
 //
 //	memberlist-bench NAME [SEED]
 //
-// It says on standard output, one line each: `up ADDRESS`, then `alive NAME MICROSECONDS` and `dead NAME MICROSECONDS`
-// as it sees them, in microseconds since 1970.
+// It prints `up ADDRESS` to standard output, followed by an `alive NAME MICROSECONDS` or `dead NAME MICROSECONDS` line
+// for each membership change. Times are microseconds since the Unix epoch.
 package main
 
 import (
@@ -18,12 +18,12 @@ import (
 
 type events struct{}
 
-func say(what string, node *memberlist.Node) {
+func report(what string, node *memberlist.Node) {
 	fmt.Printf("%s %s %d\n", what, node.Name, time.Now().UnixMicro())
 }
 
-func (events) NotifyJoin(node *memberlist.Node)   { say("alive", node) }
-func (events) NotifyLeave(node *memberlist.Node)  { say("dead", node) }
+func (events) NotifyJoin(node *memberlist.Node)   { report("alive", node) }
+func (events) NotifyLeave(node *memberlist.Node)  { report("dead", node) }
 func (events) NotifyUpdate(node *memberlist.Node) {}
 
 func main() {
@@ -45,6 +45,6 @@ func main() {
 			log.Fatal(err)
 		}
 	}
-	// Ends with whoever started it.
+	// Exit when the parent process closes standard input.
 	_, _ = io.Copy(io.Discard, os.Stdin)
 }

@@ -1,11 +1,11 @@
-//! What the agent costs beside one MediaMTX with 200 and 1,000 live paths in a fleet of 30, held against
-//! prometheus-node-exporter on the same machine, scraped once a second in the same run, as the agent is.
+//! Measures the agent's CPU and memory next to one MediaMTX with 200 and 1,000 live paths, in a fleet of 30. The
+//! baseline is prometheus-node-exporter on the same machine. Both are scraped once per second.
 //!
-//! One camera feeds a server of its own; the node's server pulls it under many names, so every path carries media. Four of
-//! the members are whole nodes, which stand for election and decide; the others only gossip, from this process.
+//! One camera publishes to a separate server, and the measured node pulls it under many names, so that every path
+//! carries media. Four members are full nodes that take part in elections. The others only gossip, from this process.
 //!
-//! `MTXFLEET_BENCH_PATHS` sets the numbers of paths (`200,1000`), `MTXFLEET_BENCH_MEMBERS` how many members (30),
-//! `MTXFLEET_BENCH_SECONDS` how long each is measured (60).
+//! `MTXFLEET_BENCH_PATHS` sets the path counts (default `200,1000`), `MTXFLEET_BENCH_MEMBERS` the fleet size (30), and
+//! `MTXFLEET_BENCH_SECONDS` the duration of each measurement (60).
 
 mod members;
 
@@ -25,9 +25,10 @@ use mtxfleet_wire::Role;
 const PATHS: &str = "200,1000";
 const MEMBERS: usize = 30;
 const MEASURE_FOR: u64 = 60;
-/// The goal is the peer's CPU. From run to run either differs by a tenth, so the bench fails at so many times that.
+/// The benchmark fails if the agent uses more than this multiple of the baseline's CPU. The goal is parity, but both
+/// vary by a tenth between runs.
 const OF_THE_PEER: f64 = 1.2;
-/// After its server has read hundreds of new paths, the agent reads them, too, and tells all others.
+/// The time allowed for the agent to sample hundreds of new paths and gossip them.
 const SETTLES_WITHIN: Duration = Duration::from_secs(10);
 const FLOWING_WITHIN: Duration = Duration::from_secs(180);
 
@@ -39,7 +40,7 @@ pub async fn run() -> Result<()> {
     let members = number("MTXFLEET_BENCH_MEMBERS", MEMBERS as u64)? as usize;
     let measure_for = Duration::from_secs(number("MTXFLEET_BENCH_SECONDS", MEASURE_FOR)?);
 
-    // Two ingestion nodes: the balancer gives the camera to one of them, the other pulls it again and again.
+    // The balancer sends the camera to one ingestion node, and the other ingestion node pulls it many times.
     let builder = Lab::builder().ingestion(2).distribution(2).cameras([CameraKind::H264]);
     let lab = builder.settings(leadership::settings()).start().await?;
     let on = lab.server.kind.to_string();
@@ -49,7 +50,7 @@ pub async fn run() -> Result<()> {
             owner = Some(node);
         }
     }
-    let owner = owner.context("nobody has the camera")?;
+    let owner = owner.context("no node has the camera")?;
     let node = lab.of_role(Role::Ingestion).find(|node| node.id != owner.id).context("there are two")?;
 
     let config = std::fs::read_to_string(lab.folder().join(node.id.as_str()).join("mtxfleet.toml"))?;
@@ -104,12 +105,13 @@ pub async fn run() -> Result<()> {
 
 fn number(name: &str, default: u64) -> Result<u64> {
     match std::env::var(name) {
-        Ok(text) => text.parse().with_context(|| format!("{name} is no number")),
+        Ok(text) => text.parse().with_context(|| format!("{name} is not a number")),
         Err(_) => Ok(default),
     }
 }
 
-/// The node pulls the camera under as many names. All at once, by its file: added one by one they take minutes.
+/// Makes the node pull the camera under `paths` names. It rewrites the configuration file, because adding paths one by
+/// one takes minutes.
 fn pull(settings: &Path, owner: &Node, paths: usize) -> Result<()> {
     let source = format!("{{source: rtsp://{}/cam1, rtspTransport: tcp, record: no}}", owner.server.at.rtsp);
     let copies: String = (1..=paths).map(|number| format!("  copy{number}: {source}\n")).collect();
@@ -121,7 +123,7 @@ fn pull(settings: &Path, owner: &Node, paths: usize) -> Result<()> {
     Ok(std::fs::rename(beside, settings)?)
 }
 
-/// Per cent of a core, and the most MiB, of the agent and its peer.
+/// Returns the CPU use (percent of a core) and the peak memory (MiB) of both processes.
 async fn measure(
     client: &reqwest::Client,
     pages: &[String; 2],

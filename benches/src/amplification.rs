@@ -1,7 +1,9 @@
-//! How often the distribution nodes pull the same stream, with many light readers behind the real HAProxy; by `leastconn` beside it.
+//! Measures how many distribution nodes pull the same stream when many readers connect through the real HAProxy. The
+//! baseline is `balance leastconn`.
 //!
-//! 2,000 readers of 200 cameras by Zipf's law, exponent 1, at 8 nodes that only note what they are asked for. Each of 20 fleets has
-//! other names of nodes, which is what the hash places streams by. All read over RTSP, and then every fourth over HLS.
+//! 2,000 readers choose among 200 cameras by Zipf's law with exponent 1. The 8 nodes are mocks that only record
+//! requests. The test runs 20 fleets with different node names, because the hash uses those names. First all readers
+//! use RTSP, and then every fourth uses HLS.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -23,20 +25,20 @@ const NODES: usize = 8;
 const CAMERAS: usize = 200;
 const READERS: usize = 2_000;
 
-/// Each reader is two connections here, and as many at HAProxy.
+/// The open file limit to request. Each reader needs two sockets in this process and two in HAProxy.
 const FILES: u64 = 3 * READERS as u64;
 
-/// Of so many readers one plays over HLS, where some do.
+/// In the mixed run, one in this many readers uses HLS.
 const BY_HLS: usize = 4;
 
-/// Streams that one node was asked for, once for each reader.
+/// The streams requested from one node, with one entry per reader.
 pub(crate) type Asked = Arc<Mutex<Vec<String>>>;
 
-/// Of one fleet.
+/// How readers were distributed in one fleet.
 struct Spread {
-    /// Streams pulled, over the different ones.
+    /// The total number of pulls divided by the number of distinct streams.
     amplification: f64,
-    /// Readers of the busiest node, over the mean.
+    /// The busiest node's reader count divided by the mean.
     busiest: f64,
 }
 
@@ -100,7 +102,8 @@ fn sorted(spreads: &[Spread], figure: fn(&Spread) -> f64) -> Vec<f64> {
     figures
 }
 
-/// By stream; by `leastconn`, which the balancer has for cameras; and by stream with players of HLS among the readers.
+/// Measures three configurations: hashing by stream, `leastconn` (which the balancer uses for cameras), and hashing by
+/// stream with some HLS players.
 async fn measure(fleet: usize) -> Result<[Spread; 3]> {
     let folder = tempfile::tempdir()?;
     let mut tasks = JoinSet::new();
@@ -148,7 +151,7 @@ async fn measure(fleet: usize) -> Result<[Spread; 3]> {
     spreads.try_into().ok().context("three")
 }
 
-/// What each reader reads, in an order of the fleet's own.
+/// Returns the camera that each reader reads, shuffled differently for each fleet.
 pub(crate) fn streams(fleet: usize, cameras: usize) -> Vec<usize> {
     let weights: Vec<f64> = (1..=cameras).map(|rank| 1.0 / rank as f64).collect();
     let all: f64 = weights.iter().sum();
@@ -178,10 +181,11 @@ fn different<'a>(streams: impl IntoIterator<Item = &'a String>) -> f64 {
     streams.into_iter().collect::<BTreeSet<_>>().len() as f64
 }
 
-/// A player's connection ends with its answer.
+/// The response to an HLS player, which also closes the connection.
 const PLAYLIST: &str = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 
-/// Answers each connection once, and keeps it unless the answer says otherwise. HAProxy's own questions are for no stream.
+/// Sends `answer` once on each connection and records the requested stream. RTSP connections stay open. HAProxy's
+/// health checks name no stream and are not recorded.
 pub(crate) async fn serve(listener: TcpListener, asked: Asked, answer: &'static str) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {

@@ -1,7 +1,8 @@
-//! A camera is away for a fifth of a second, again and again: how long workers and plain readers are without frames, at a node that is
-//! redirected and at one that relays, beside readers of a MediaMTX that pulls from another.
+//! Measures how long readers go without frames when a camera repeatedly disconnects for 0.2 s. It covers workers and
+//! plain readers, at a redirected node and at a relaying node. The baseline is a plain MediaMTX that pulls from
+//! another.
 //!
-//! `MTXFLEET_BENCH_RESTARTS` sets how often (100).
+//! `MTXFLEET_BENCH_RESTARTS` sets the number of restarts (default 100).
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -22,10 +23,10 @@ use mtxfleet_wire::{NodeId, Role};
 use crate::figure::number;
 use crate::ingestion::{Bare, FRAMES, KEYFRAMES, MARGIN, again, judge};
 
-/// Seconds beyond the wait for a keyframe.
+/// The allowed recovery time in seconds, in addition to the wait for a keyframe.
 const RESTARTED_WITHIN: f64 = 1.0;
 
-/// What a reader has got by now.
+/// Returns the frames that a reader has received so far.
 type SoFar = Box<dyn Fn() -> Vec<Arrival>>;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -44,7 +45,7 @@ pub async fn run() -> Result<()> {
     })
     .await?;
     lab.wait_owned("cam", &owner.id, PATIENCE).await?;
-    // To the fleet the server without one is a camera: it hangs up when its own does.
+    // The baseline server also acts as a pulled camera, which disconnects when its own camera does.
     let entry = format!("[[camera]]\nname = \"pulled\"\nurl = \"rtsp://{}/cam\"\n", bare.ingestion);
     std::fs::write(lab.folder().join("cameras.toml"), entry)?;
     lab.wait_owned("pulled", &owner.id, PATIENCE).await?;
@@ -53,7 +54,7 @@ pub async fn run() -> Result<()> {
         Box::new(move || reader.so_far())
     };
     let mut readers = vec![(String::new(), plain(bare.distribution, "cam"), &of_bare, RESTARTED_WITHIN)];
-    // A node that is redirected shows nothing before the second keyframe: see `USE_ABSOLUTE_TIMESTAMP` in mediamtx-config.
+    // A redirected node delivers nothing before the second keyframe. See `USE_ABSOLUTE_TIMESTAMP` in mediamtx-config.
     for (id, does, within) in
         [("dist-1", "is redirected", RESTARTED_WITHIN + KEYFRAMES), ("dist-2", "relays", RESTARTED_WITHIN)]
     {
@@ -87,7 +88,7 @@ pub async fn run() -> Result<()> {
             Ok(())
         })
         .await?;
-        // The first time they were opened.
+        // Round 0 only waits for the readers to open.
         if number > 0 {
             let took: Vec<f64> = took.into_iter().map(Option::unwrap_or_default).collect();
             eprintln!("restart {number} of {count}: {took:.2?}");

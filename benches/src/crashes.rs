@@ -1,8 +1,8 @@
-//! SIGKILL of distribution nodes, and of workers, again and again: frames lost, and how long workers waited.
+//! Repeatedly kills distribution nodes and workers with SIGKILL, and measures lost frames and pauses.
 //!
-//! On the real server where there is one, else on the stand-in. Plain readers that reconnect at once meet the same
-//! crashes; and at the node that a second leg reads from, a plain reader gets the same frames, so that a busy machine is
-//! told from a slow worker. `MTXFLEET_BENCH_CRASHES` sets how many of each (50).
+//! It uses the real MediaMTX if available, and otherwise the mock server. The baseline is plain readers that reconnect
+//! immediately. In the two-leg test, a plain reader at the surviving node distinguishes a busy machine from a slow
+//! worker. `MTXFLEET_BENCH_CRASHES` sets the number of crashes per test (default 50).
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -23,14 +23,14 @@ use mtxfleet_wire::{NodeId, Role};
 const CRASHES: usize = 50;
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// Frames that come so long before a crash and after it are touched by it.
+/// Frames that arrive from `BEFORE` before a crash until `AFTER` after it count as affected.
 const BEFORE: Duration = Duration::from_millis(200);
 const AFTER: Duration = Duration::from_secs(3);
 
-/// Frames that every worker gets between two crashes.
+/// The number of frames that every worker receives between two crashes.
 const AT_REST: usize = 50;
 
-/// Beyond the camera's interval, with one leg and a recording.
+/// The allowed pause beyond the frame interval, with one leg and a recording.
 const ONE_LEG_PAUSE_MS: f64 = 2_000.0;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -46,14 +46,14 @@ pub async fn run() -> Result<()> {
     Ok(())
 }
 
-/// Kills server and agent of a node, and brings both back once readers have gone on.
+/// Kills a node's server and agent, awaits `after`, and then restarts both.
 pub async fn crash(lab: &mut Lab, node: &NodeId, after: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
     kill(lab, node)?;
     after().await?;
     bring_back(lab, node).await
 }
 
-/// Its server and its agent.
+/// Kills a node's server and agent.
 pub fn kill(lab: &mut Lab, node: &NodeId) -> Result<()> {
     let there = lab.node_mut(node)?;
     there.server.process.kill();
@@ -143,14 +143,14 @@ async fn two_legs(server: ServerBinary, count: usize) -> Result<Vec<String>> {
         .await?;
         let (node, _) = legs.swap_remove(number % 2);
         let survivor = legs[0].0.clone();
-        let reads = &at_nodes.iter().find(|(id, _)| *id == survivor).context("a node of the lab")?.1;
+        let reads = &at_nodes.iter().find(|(id, _)| *id == survivor).context("a node of the test cluster")?.1;
         wait_for(
             "the plain reader at the other node",
             WITHIN,
             async || if reads.receives() { Ok(()) } else { Err("none") },
         )
         .await?;
-        eprintln!("two legs: crash {number} of {count}, {node}; {survivor} goes on");
+        eprintln!("two legs: crash {number} of {count}, {node}; {survivor} survives");
         killed.push((Instant::now(), survivor));
         let wanted = worker.frames() + AT_REST;
         let more = async || if worker.frames() >= wanted { Ok(()) } else { Err("few frames") };
@@ -180,8 +180,8 @@ async fn two_legs(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     }
     if found.longest_delay_ms > allowed {
         let pause = found.longest_delay_ms;
-        // A machine that was too busy held the plain reader up as well.
-        missed.push(format!("two legs: {pause} ms, {goal}; a plain reader at the node that went on: {machine:.0} ms"));
+        // If the machine was too busy, the plain reader was delayed too.
+        missed.push(format!("two legs: {pause} ms, {goal}; a plain reader at the surviving node: {machine:.0} ms"));
     }
     Ok(missed)
 }
@@ -190,8 +190,8 @@ fn by_content(arrivals: &[Arrival]) -> HashMap<u64, Instant> {
     arrivals.iter().map(|frame| (frame.hash, frame.at)).collect()
 }
 
-/// Around each crash, in ms: how much later than usual a frame came at most at a plain reader of the node that the other
-/// leg reads from, and how much later than there it came at the worker.
+/// Returns two maximum delays around the crashes, in milliseconds. The first is the extra delay of a plain reader at
+/// the surviving node. The second is the worker's delay relative to that reader.
 fn lateness(
     truth: &HashMap<u64, Instant>,
     seen: &HashMap<NodeId, HashMap<u64, Instant>>,
@@ -219,7 +219,7 @@ async fn workers(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     let truth = lab.record_camera("cam1").await?;
     wait_for("the camera's frames", WITHIN, async || if truth.receives() { Ok(()) } else { Err("none") }).await?;
     let mut worker = WorkerProcess::start(&lab, "anpr-1", "cam1", None, true)?;
-    // FNV of the number: as good as random here, and the same in every run.
+    // An FNV hash is random enough here and makes runs repeatable.
     let random = |number: usize, below: u64| mtxfleet_wire::fnv1a(&number.to_le_bytes()) % below;
     let more = async |worker: &WorkerProcess, count: usize| -> Result<()> {
         let wanted = worker.frames()? + count;
@@ -233,7 +233,7 @@ async fn workers(server: ServerBinary, count: usize) -> Result<Vec<String>> {
         more(&worker, 1 + random(number, 80) as usize).await?;
         worker.process.kill();
         let pause = random(number + 1000, 3000);
-        eprintln!("worker: kill {number} of {count}, away for {pause} ms");
+        eprintln!("worker: kill {number} of {count}, down for {pause} ms");
         tokio::time::sleep(Duration::from_millis(pause)).await;
         worker.process.restart()?;
     }

@@ -1,8 +1,8 @@
-//! A cluster that grows and shrinks ten times under load, through the local cloud: frames lost by AI workers, and by plain
-//! readers that connect again at once.
+//! Scales a cluster up and down under load through the local cloud, and counts the frames lost by workers. The baseline
+//! is plain readers that reconnect immediately.
 //!
-//! In each cycle the node with the most workers is the one that goes: the others are protected meanwhile.
-//! `MTXFLEET_BENCH_CYCLES` sets how many (10).
+//! Each cycle removes the node with the most workers by protecting all others. `MTXFLEET_BENCH_CYCLES` sets the number
+//! of cycles (default 10).
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const STEADY: u32 = 9;
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
     let count = match std::env::var("MTXFLEET_BENCH_CYCLES") {
-        Ok(text) => text.parse().context("MTXFLEET_BENCH_CYCLES is no number")?,
+        Ok(text) => text.parse().context("MTXFLEET_BENCH_CYCLES is not a number")?,
         Err(_) => CYCLES,
     };
     ensure!(count > 0, "MTXFLEET_BENCH_CYCLES is 0: nothing to measure");
@@ -55,16 +55,17 @@ pub async fn run() -> Result<()> {
     if let Some(lowest) = ended.iter().map(|(_, ratio)| *ratio).reduce(f64::min) {
         let figure = format!("lowest availability of {} nodes that the fleet launched and ended itself", ended.len());
         Figure::new(figure, lowest * 100.0, "%", "100").print();
-        ensure!(lowest > 0.999, "nodes that were ended count as down: {ended:?}");
+        ensure!(lowest > 0.999, "terminated nodes count as down: {ended:?}");
     }
     let imperfect: Vec<_> = results.imperfect().collect();
     ensure!(imperfect.is_empty(), "{imperfect:#?}");
-    ensure!(met > 0 && handovers > 0, "no worker was on a node that went: this proves nothing");
+    ensure!(met > 0 && handovers > 0, "no worker was on a removed node, so this proves nothing");
     ensure!(results.lost_by_control() > 0, "the control lost nothing: this proves nothing");
     Ok(())
 }
 
-/// Nodes of the cloud that are gone, with their availability as the ingestion node's agent has it (reckoned each minute).
+/// Returns the terminated cloud nodes with their availability according to the ingestion node's agent, which updates it
+/// every minute.
 async fn ended_nodes(lab: &Lab) -> Result<Vec<(String, f64)>> {
     tokio::time::sleep(Duration::from_secs(61)).await;
     let url = lab.nodes[0].agent.url() + "/v1/availability";

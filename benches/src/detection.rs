@@ -1,13 +1,13 @@
-//! How soon a crash is suspected and confirmed by all of 30 agents on real UDP, and that nothing but a crash is.
+//! Measures how quickly 30 agents on real UDP suspect and confirm a crash, and checks that live nodes are never
+//! declared dead.
 //!
-//! Each agent is a process of its own: the gossip edge and the verdicts of an agent, without its server. One is killed
-//! with SIGKILL, stopped with SIGSTOP (its socket stays open, as nothing says that it is gone), or stopped for a second;
-//! then under a quarter of loss. hashicorp/memberlist with its LAN defaults meets the same crashes in the same
-//! run, where Go is installed.
+//! Each agent is a separate process that runs only gossip and failure detection. One agent at a time is killed with
+//! SIGKILL, frozen with SIGSTOP (which leaves its socket open), or stalled for a second. The test is repeated with 25%
+//! packet loss. If Go is installed, hashicorp/memberlist with its LAN defaults is the baseline.
 //!
-//! `MTXFLEET_BENCH_CRASHES` sets how many SIGKILLs (30; of the other crashes and the stalls a third), `MTXFLEET_BENCH_NODES`
-//! how many agents (30), `MTXFLEET_BENCH_PARTS` what is done (`kill,stop,loss`, and `soak`, which is left out by
-//! default: agents at rest for `MTXFLEET_BENCH_SOAK` seconds, an hour).
+//! `MTXFLEET_BENCH_CRASHES` sets the number of SIGKILLs (default 30). The other faults run a third as often.
+//! `MTXFLEET_BENCH_NODES` sets the number of agents (30). `MTXFLEET_BENCH_PARTS` selects the tests (`kill,stop,loss`).
+//! The optional part `soak` leaves the agents idle for `MTXFLEET_BENCH_SOAK` seconds (3600).
 
 mod member;
 pub mod swarm;
@@ -21,10 +21,10 @@ use swarm::{Crash, Kind, Swarm};
 const CRASHES: usize = 30;
 pub const NODES: usize = 30;
 const PARTS: &str = "kill,stop,loss";
-/// Of memberlist, each of which takes longer.
+/// The number of crashes for memberlist. It is lower because each one takes longer to detect.
 const PEER_CRASHES: usize = 5;
 const SUSPECTED_WITHIN: Duration = Duration::from_secs(20);
-/// Time in which nothing happens, and nobody may be suspected.
+/// The duration of the idle phase, in which no node should be suspected.
 pub const AT_REST: Duration = Duration::from_secs(60);
 const SOAK: usize = 3600;
 const STALL: Duration = Duration::from_secs(1);
@@ -41,11 +41,11 @@ pub fn run(arguments: &[String]) -> Result<()> {
     for part in parts.split(',') {
         match part {
             "kill" => {
-                // Its peer in the same run.
+                // Measure the baseline in the same run.
                 let peer = match swarm::memberlist() {
                     Ok(program) => Some(memberlist(&program, nodes, crashes.min(PEER_CRASHES))?),
                     Err(why) => {
-                        eprintln!("NOT MEASURED beside memberlist: {why}");
+                        eprintln!("NOT MEASURED with memberlist: {why}");
                         None
                     }
                 };
@@ -72,14 +72,14 @@ pub fn run(arguments: &[String]) -> Result<()> {
                 run.rest(Duration::from_secs(number("MTXFLEET_BENCH_SOAK", SOAK)? as u64));
                 run.end();
             }
-            other => bail!("MTXFLEET_BENCH_PARTS has {other:?}, which is none of {PARTS},soak"),
+            other => bail!("MTXFLEET_BENCH_PARTS contains {other:?}; expected one of {PARTS},soak"),
         }
     }
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
     Ok(())
 }
 
-/// One swarm of agents under one condition, and what is counted of it.
+/// One swarm of agents under one network condition, with its results.
 pub struct Run<'a> {
     swarm: Swarm,
     nodes: usize,
@@ -120,7 +120,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Stalls of a second: suspected, and never dead.
+    /// Stalls agents for one second each. They may be suspected but must never be declared dead.
     pub fn stall(&mut self, count: usize) -> Result<()> {
         let before = self.swarm.wrong();
         for _ in 0..count {
@@ -141,7 +141,7 @@ impl<'a> Run<'a> {
         Figure::new(figure, suspected as f64, "count", "counted").print();
     }
 
-    /// Of the whole run, crashes and stalls included.
+    /// Prints the false positives of the whole run, including the crash and stall phases.
     pub fn end(self) {
         let wrong = self.swarm.wrong();
         let node_seconds = self.began.elapsed().as_secs() * self.nodes as u64;
@@ -154,7 +154,8 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Median of the last node's verdict of memberlist, and its 99th percentile.
+/// Measures the time until the last memberlist node declares a crashed node dead. Returns the median and the 99th
+/// percentile.
 fn memberlist(program: &std::path::Path, nodes: usize, crashes: usize) -> Result<(f64, f64)> {
     eprintln!("== {nodes} members of memberlist");
     let mut swarm = Swarm::start(Kind::Memberlist { program: program.to_owned() }, nodes)?;
@@ -171,7 +172,7 @@ fn memberlist(program: &std::path::Path, nodes: usize, crashes: usize) -> Result
     Ok((quantile(&last, 0.5), quantile(&last, 0.99)))
 }
 
-/// Times of the first, the median and the last node, of each crash, in seconds.
+/// For each crash, the detection times of the first, median and last node, in seconds.
 #[derive(Default)]
 struct Seen {
     suspected: [Vec<f64>; 3],
@@ -222,7 +223,7 @@ impl Seen {
     }
 }
 
-/// Of sorted values; the nearest rank.
+/// Returns a quantile of sorted values, using the nearest-rank method.
 fn quantile(sorted: &[f64], share: f64) -> f64 {
     let rank = (sorted.len() as f64 * share).ceil() as usize;
     sorted.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)

@@ -1,10 +1,12 @@
-//! What a reader costs a distribution node, and how soon it gets something, by the door that it comes through: TLS, a login, a login
-//! server, HTTPS. Beside each node stands MediaMTX alone with the same file, which reads from the same ingestion node.
+//! Measures the CPU cost and the time to first data of a reader at a distribution node, for each access method: plain
+//! RTSP, TLS, a password, an authentication server, and HLS over HTTPS. The baseline is a standalone MediaMTX with the
+//! same configuration, which reads from the same ingestion node.
 //!
-//! Readers of both come in turns. The cost is the processor time of the server, its agent and, for HTTPS, HAProxy, from the opening
-//! on; without what they take while one reader is there already. Readers watch one stream of 2 Mbit/s.
+//! Readers connect to the node and the baseline alternately, and all watch one 2 Mbit/s stream. The cost is the CPU
+//! time of the server, its agent and, for HTTPS, HAProxy. It includes connection setup and excludes the idle cost with
+//! one reader.
 //!
-//! Needs MediaMTX itself, and openssl. `MTXFLEET_BENCH_SECONDS` sets how long each door is watched through (5).
+//! Requires the real MediaMTX and openssl. `MTXFLEET_BENCH_SECONDS` sets how long the readers watch (default 5).
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -32,26 +34,26 @@ use crate::figure::Figure;
 use crate::relay::cameras::{self, read_message};
 use crate::relay::readers::{Door, Watching};
 
-/// At each side, for each door.
+/// The number of readers per access method, on the node and on the baseline.
 const READERS: usize = 40;
 
-/// What is taken while one reader is there is measured for so long.
+/// How long the idle cost with one reader is measured.
 const AT_REST: Duration = Duration::from_secs(2);
 
 const WAIT: Duration = Duration::from_secs(60);
 
 const LOGIN: (&str, &str) = ("anna", "the-viewers-s3cret");
 
-/// Until a node gets a door of its own.
+/// The initial access settings of every node, which some nodes replace later.
 const OPEN: &str = "[access]\nbalancers = []\n[[access.user]]\nnetworks = [\"127.0.0.0/8\"]\nwatch = [\"*\"]\n";
 
-/// Stands in each agent's `[mediamtx]`, to be replaced.
+/// A placeholder in each agent's `[mediamtx]` section.
 const MORE: &str = "# more";
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
     let seconds = match std::env::var("MTXFLEET_BENCH_SECONDS") {
-        Ok(text) => text.parse().context("MTXFLEET_BENCH_SECONDS is no number")?,
+        Ok(text) => text.parse().context("MTXFLEET_BENCH_SECONDS is not a number")?,
         Err(_) => 5,
     };
     let server = match tokio::task::spawn_blocking(server_binary::find_real).await?? {
@@ -80,18 +82,18 @@ pub async fn run() -> Result<()> {
     Ok(())
 }
 
-/// `dist-1` is open and has TLS, `dist-2` has users, and `dist-3` a login server.
+/// The test setup. `dist-1` is open and has TLS, `dist-2` has users, and `dist-3` uses an authentication server.
 struct Stage {
     lab: Lab,
     folder: tempfile::TempDir,
     loopback: Loopback,
-    /// Beside each node.
+    /// The standalone baseline server for each node.
     alone: Vec<Process>,
     haproxy: Option<Process>,
     fingerprint: String,
 }
 
-/// One way in, at a node and at its peer.
+/// One access method, with its endpoints at the node and at the baseline server.
 struct WayIn {
     name: &'static str,
     node: usize,
@@ -100,7 +102,7 @@ struct WayIn {
 
 enum Reached {
     Rtsp(SocketAddr, Door),
-    /// The address of a stream's playlist.
+    /// The URL of a stream's playlist.
     Hls(String),
 }
 
@@ -109,7 +111,7 @@ struct Cost {
     first_ms: f64,
 }
 
-/// Who watches until it is dropped.
+/// A reader that watches until it is dropped.
 enum Viewer {
     Rtsp(Watching),
     Hls(HlsViewer),
@@ -195,8 +197,8 @@ impl Stage {
         Ok([plain, tls, users, asked, hls])
     }
 
-    /// Gives a node another configuration, and starts a server with the same file beside it, but for `other`, which reads from
-    /// the ingestion node itself. Gives that one's addresses.
+    /// Reconfigures a node and starts its baseline server. The baseline uses the node's MediaMTX configuration,
+    /// modified by `other`, and reads directly from the ingestion node. Returns the baseline's addresses.
     async fn furnish(
         &mut self,
         node: usize,
@@ -216,7 +218,7 @@ impl Stage {
         }
         node.server.wait_ready().await?;
 
-        let web = at.web.context("the lab has web frontends")?;
+        let web = at.web.context("the test cluster has web frontends")?;
         let (rtsp, own) = (self.loopback.port()?, Web::next(&mut self.loopback)?);
         let places = [
             (at.rtsp, rtsp),
@@ -237,7 +239,7 @@ impl Stage {
         Ok((rtsp, own))
     }
 
-    /// HAProxy as its page has it: TLS ends there.
+    /// Starts HAProxy in front of the node's HLS port, terminating TLS as the documentation describes.
     async fn before_hls(&mut self) -> Result<SocketAddr> {
         let node = &self.lab.nodes[1];
         let frontend = |bind, at| Frontend { bind, servers: vec![Server::new(node.id.as_str(), at, node.agent_check)] };
@@ -261,7 +263,7 @@ impl Stage {
         Ok(hls)
     }
 
-    /// Of the node, and of the server beside it.
+    /// Measures one access method at the node and at its baseline server.
     async fn measure(&self, way: &WayIn, watch_for: Duration) -> Result<[Cost; 2]> {
         eprintln!("{} ...", way.name);
         let node = &self.lab.nodes[way.node];
@@ -275,7 +277,7 @@ impl Stage {
             Ok([of(&processes[0])?, of(&processes[1])?])
         };
 
-        // The stream is pulled, and its first segments are there.
+        // Open one reader first, so that the stream is pulled and its first segments exist.
         let mut viewers = Vec::new();
         for at in &way.at {
             let mut first = None;
@@ -302,7 +304,7 @@ impl Stage {
         tokio::time::sleep(watch_for).await;
         let (after, passed) = (spent()?, began.elapsed());
         let served = viewers.iter().zip(&seen).filter(|(viewer, seen)| viewer.seen() > **seen).count();
-        ensure!(served == viewers.len(), "only {served} of {} readers by {} went on", viewers.len(), way.name);
+        ensure!(served == viewers.len(), "only {served} of {} readers by {} kept receiving", viewers.len(), way.name);
 
         let cost = |side: usize| {
             let rest = (rested[side] - before[side]) / at_rest.as_secs_f64() * passed.as_secs_f64();
@@ -318,7 +320,7 @@ impl Stage {
 }
 
 impl Viewer {
-    /// Bytes, or segments.
+    /// Returns the bytes received over RTSP, or the segments received over HLS.
     fn seen(&self) -> u64 {
         match self {
             Self::Rtsp(watching) => watching.bytes(),
@@ -327,13 +329,13 @@ impl Viewer {
     }
 }
 
-/// Until the first packet is here, or the first segment.
+/// Opens a reader and waits for its first packet or segment.
 async fn open(at: &Reached) -> Result<Viewer> {
     let opening = async {
         match at {
             Reached::Rtsp(server, door) => Ok(Viewer::Rtsp(Watching::start(*server, "cam1", door).await?)),
             Reached::Hls(url) => {
-                // A connection of its own, as each player has.
+                // Use a separate connection, as a real player would.
                 let player = reqwest::Client::builder().tls_danger_accept_invalid_certs(true).build()?;
                 let mut viewer = HlsViewer::at(url.clone(), player);
                 viewer.first().await?;
@@ -348,7 +350,7 @@ fn fleet_password(lab: &Lab) -> String {
     lab.derived("mtxfleet fleet password v1", 16)
 }
 
-/// `tls.crt`, `tls.key`, and both in `live.pem`; gives its fingerprint.
+/// Creates `tls.crt`, `tls.key` and the combined `live.pem`. Returns the certificate's fingerprint.
 fn certificate(folder: &Path) -> Result<String> {
     let openssl = |command: &str| -> Result<String> {
         let output =
@@ -365,7 +367,7 @@ fn certificate(folder: &Path) -> Result<String> {
     Ok(said.trim().split_once('=').context("no fingerprint")?.1.to_owned())
 }
 
-/// As an operator makes it.
+/// Hashes a password with `mtxfleet hash-password`, as an operator would.
 fn hashed(password: &str) -> Result<String> {
     use std::io::Write as _;
     let program: PathBuf = programs::of_workspace("mtxfleet")?;
@@ -376,13 +378,13 @@ fn hashed(password: &str) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
-/// One that lets everybody in, as quickly as can be.
+/// Starts a minimal authentication server that accepts every request.
 async fn login_server() -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}/", listener.local_addr()?);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            // It ends when its client leaves.
+            // The task ends when the client disconnects.
             tokio::spawn(async move { drop(let_in(stream).await) });
         }
     });
@@ -395,7 +397,7 @@ async fn let_in(mut stream: TcpStream) -> Result<()> {
         let question = read_message(&mut stream, &mut buffer).await?.to_ascii_lowercase();
         let length = question.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).unwrap_or(0);
         while buffer.len() < length {
-            ensure!(stream.read_buf(&mut buffer).await? > 0, "closed within a question");
+            ensure!(stream.read_buf(&mut buffer).await? > 0, "the connection closed in the middle of a request");
         }
         buffer.drain(..length);
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await?;

@@ -1,7 +1,7 @@
-//! Consecutive drains of a whole fleet: frames lost, repeated, out of order, and how long workers waited.
+//! Drains the nodes of a fleet repeatedly, and measures lost, repeated and reordered frames and the workers' pauses.
 //!
-//! On the real server, where it is found, and on the stand-in. Plain readers that reconnect at once meet the same
-//! drains. `MTXFLEET_BENCH_DRAINS` sets how many (50).
+//! It runs on the real MediaMTX, if available, and on the mock server. The baseline is plain readers that reconnect
+//! immediately. `MTXFLEET_BENCH_DRAINS` sets the number of drains (default 50).
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ const DRAINS: usize = 50;
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 const EACH: PerCamera = PerCamera { workers: 2, controls: 1, viewers: 0 };
 
-/// Frames that every worker gets between two drains.
+/// The number of frames that every worker receives between two drains.
 const AT_REST: usize = 50;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
     let count = match std::env::var("MTXFLEET_BENCH_DRAINS") {
-        Ok(text) => text.parse().context("MTXFLEET_BENCH_DRAINS is no number")?,
+        Ok(text) => text.parse().context("MTXFLEET_BENCH_DRAINS is not a number")?,
         Err(_) => DRAINS,
     };
     ensure!(count > 0, "MTXFLEET_BENCH_DRAINS is 0: nothing to measure");
@@ -44,12 +44,12 @@ pub async fn run() -> Result<()> {
             missed.push(format!("the plain readers lost nothing on {on} either, so this proves nothing"));
         }
     }
-    // Only now: what was measured is printed whether it is good or not.
+    // Fail only at the end, so that all results are printed.
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
     Ok(())
 }
 
-/// Measures and prints it all, and gives what every reader got.
+/// Runs the drains, prints the results, and returns what each reader received.
 async fn bench(server: ServerBinary, count: usize) -> Result<Results> {
     let on = server.kind.to_string();
     let builder = Lab::builder().cameras(CameraKind::DEMO).settings(Settings::demo()).server(server);
@@ -95,11 +95,11 @@ fn report(on: &str, records: &[DrainRecord], results: &Results) {
     let longest =
         |rows: &[ReaderResult], of: fn(&ReaderResult) -> u64| rows.iter().map(of).max().unwrap_or_default() as f64;
     let interval = longest(&results.workers, |row| row.frames.frame_interval_ms);
-    // Against the same frame at the ingestion node, so that the camera's own stutter is not in it.
+    // The delay is relative to the same frame at the ingestion node, which excludes the camera's own jitter.
     let goal = format!("at most the skew of the legs + {} ms", 2.0 * interval + 50.0);
     let delay = longest(&results.workers, |row| row.frames.longest_delay_ms);
     Figure::new(format!("longest extra pause of a worker, {drains}"), delay, "ms", goal).print();
-    // A plain reader loses what would have been late, so it is held against in pauses, the camera's own included.
+    // A plain reader loses frames instead of delaying them, so compare total pauses, including the camera's own.
     let pause = |rows: &[ReaderResult]| longest(rows, |row| row.frames.longest_pause_ms);
     let goal =
         format!("the cameras' own longest was {} ms", longest(&results.workers, |row| row.frames.camera_pause_ms));

@@ -1,7 +1,7 @@
-//! How long a role has no orchestrator: after SIGKILL, and after it was stopped and gave its lease back.
+//! Measures how long a role has no orchestrator after its leader is killed, or stops and releases its lease.
 //!
-//! A whole fleet of stand-ins with three distribution nodes; who acts is asked of the agents every 50 ms.
-//! `MTXFLEET_BENCH_FAILOVERS` sets how many of each (20).
+//! The fleet has three distribution nodes with mock servers, and the agents are polled for the leader every 50 ms.
+//! `MTXFLEET_BENCH_FAILOVERS` sets the number of failovers of each kind (default 20).
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ const ROLE: Role = Role::Distribution;
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
     let count = match std::env::var("MTXFLEET_BENCH_FAILOVERS") {
-        Ok(text) => text.parse().context("MTXFLEET_BENCH_FAILOVERS is no number")?,
+        Ok(text) => text.parse().context("MTXFLEET_BENCH_FAILOVERS is not a number")?,
         Err(_) => FAILOVERS,
     };
     ensure!(count > 0, "MTXFLEET_BENCH_FAILOVERS is 0: nothing to measure");
@@ -32,16 +32,16 @@ pub async fn run() -> Result<()> {
         report("killed with SIGKILL", &killed, 7.0, true),
         report("stopped with SIGTERM, lease released", &released, 1.0, false),
     ];
-    ensure!(kept == [true; 2], "a role was without an orchestrator for longer than it may be");
+    ensure!(kept == [true; 2], "a role had no orchestrator for longer than allowed");
     Ok(())
 }
 
-/// Seconds until another acts, sorted.
+/// Signals the leader `count` times, and returns the sorted failover times in seconds.
 async fn fail_over(lab: &mut Lab, count: usize, signal: libc::c_int) -> Result<Vec<f64>> {
     let mut seconds = Vec::new();
     for number in 1..=count {
         let (leader, _) = wait_leader(lab, ROLE, None, PATIENCE).await?;
-        // Anywhere between two renewals.
+        // Vary the timing relative to lease renewals.
         tokio::time::sleep(Duration::from_millis(number as u64 * 370 % 1_500)).await;
         let began = Instant::now();
         lab.node_mut(&leader.node)?.agent.process.signal(signal);
@@ -56,14 +56,14 @@ async fn fail_over(lab: &mut Lab, count: usize, signal: libc::c_int) -> Result<V
     Ok(seconds)
 }
 
-/// Whether the longest keeps the goal.
+/// Prints the results and returns whether the longest failover met the goal.
 fn report(how: &str, seconds: &[f64], goal: f64, peer: bool) -> bool {
     let times = format!("until another orchestrator acts, {how}, {} times", seconds.len());
     Figure::new(format!("median {times}"), seconds[seconds.len() / 2], "s", format!("at most {goal}")).print();
     let longest = seconds.last().copied().unwrap_or_default();
     let figure = Figure::new(format!("longest {times}"), longest, "s", format!("at most {goal}"));
     match peer {
-        // Lease 15 s, retried every 2 s: LeaderElectionConfig in client-go's documentation. Not run here.
+        // client-go documents a 15 s lease and a 2 s retry period in LeaderElectionConfig. This value is not measured.
         true => figure.beside("client-go's defaults, by its documentation", 17.0).print(),
         false => figure.print(),
     }

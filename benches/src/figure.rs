@@ -1,4 +1,4 @@
-//! One measured figure with its peer, and what a process or a thread has cost.
+//! The benchmark result type, and helpers that read settings and measure CPU time and memory.
 
 use std::time::Duration;
 
@@ -6,17 +6,17 @@ use anyhow::{Context as _, Result};
 pub use mtxfleet_tests::lab::process::cpu_seconds;
 use serde::Serialize;
 
-/// One measured figure. What is unknown or has no peer is `null`.
+/// One benchmark result. The baseline fields are `null` if there is no baseline.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Figure {
-    /// What was measured, with the conditions that matter, in words.
+    /// A description of what was measured, and under which conditions.
     pub figure: String,
     pub value: f64,
     pub unit: &'static str,
-    /// What stood beside it in the same run.
+    /// The name of the baseline that the value is compared with.
     pub peer: Option<String>,
     pub peer_value: Option<f64>,
-    /// What is to be reached, in words: `0`, `at most the peer's`.
+    /// The target as text, such as `0`.
     pub goal: String,
 }
 
@@ -33,30 +33,30 @@ impl Figure {
         self
     }
 
-    /// Prints it as one line of JSON.
+    /// Prints the result as one line of JSON.
     pub fn print(&self) {
         println!("{}", serde_json::to_string(self).expect("numbers and text"));
     }
 }
 
-/// What a variable says, or else this.
+/// Reads a positive number from an environment variable, or returns `default` if it is unset.
 ///
 /// # Errors
-/// When it is no number above 0.
+/// Fails if the value is not a positive number.
 pub fn number(variable: &str, default: usize) -> Result<usize> {
     let number = match std::env::var(variable) {
-        Ok(text) => text.parse().with_context(|| format!("{variable} is no number"))?,
+        Ok(text) => text.parse().with_context(|| format!("{variable} is not a number"))?,
         Err(_) => default,
     };
     anyhow::ensure!(number > 0, "{variable} is 0: nothing to measure");
     Ok(number)
 }
 
-/// Time this thread spent on a core, so that a busy machine does not count: first field of Linux' schedstat, in
-/// nanoseconds. It is brought up to date when the thread yields.
+/// Returns this thread's CPU time, which is unaffected by other load on the machine. It reads the first field of
+/// Linux's schedstat, which is updated when the thread yields.
 ///
 /// # Panics
-/// Elsewhere than on Linux.
+/// Panics on systems other than Linux.
 #[must_use]
 pub fn cpu_time() -> Duration {
     std::thread::yield_now();
@@ -65,12 +65,12 @@ pub fn cpu_time() -> Duration {
     Duration::from_nanos(nanos.expect("schedstat begins with a number"))
 }
 
-/// `VmRSS` of proc(5)'s `status`.
+/// Returns a process's resident memory in KiB (`VmRSS` in proc(5)).
 ///
 /// # Errors
-/// When the process is gone.
+/// Fails if the process has exited.
 pub fn resident_kib(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-    line.split_whitespace().next().and_then(|kib| kib.parse().ok()).context("an odd VmRSS")
+    line.split_whitespace().next().and_then(|kib| kib.parse().ok()).context("invalid VmRSS")
 }

@@ -1,8 +1,9 @@
-//! What a scaling policy costs in times a clairvoyant's node-hours, on thirty generated weeks that nothing was tuned on: the
-//! whole frontier beside HPA's, for nodes that take 90 s and 20 s to come.
+//! Compares the cost of the scaling policy with Kubernetes' HPA over thirty generated weeks that were not used for
+//! tuning. Cost is node-hours relative to a scaler with perfect foresight. The whole cost/overload frontier is
+//! compared, for nodes that take 90 s and 20 s to start.
 //!
-//! `MTXFLEET_BENCH_SEEDS` sets how many seeds (10); `mtxfleet simulate --set lag=5s --frontier` shows the points of one, and
-//! draws them.
+//! `MTXFLEET_BENCH_SEEDS` sets the number of seeds (default 10). `mtxfleet simulate --set lag=5s --frontier` prints and
+//! plots the points for one seed.
 
 use std::time::Duration;
 
@@ -14,18 +15,18 @@ use mtxfleet_leader::simulation::frontier::{Frontier, RESERVES, TARGETS, sweep, 
 use mtxfleet_leader::simulation::rules::{Hpa, Own};
 use mtxfleet_leader::simulation::{Trace, World};
 
-/// Of three weeks each.
+/// The number of seeds. Each generates three weeks.
 const SEEDS: u64 = 10;
-/// Readers in the evening of a good day.
+/// The number of readers at the evening peak of a busy day.
 const PEAK: f64 = 800.0;
-/// Share of viewer-seconds over capacity at which costs are compared.
+/// The fraction of viewer-seconds over capacity at which costs are compared.
 const OVER: f64 = 1e-4;
-/// How old figures are when a rule sees them: as `mtxfleet simulate` has it, too.
+/// The age of the metrics when a rule sees them, as in `mtxfleet simulate`.
 const LAG: Duration = Duration::from_secs(5);
 
 pub fn run() -> Result<()> {
     let seeds = match std::env::var("MTXFLEET_BENCH_SEEDS") {
-        Ok(text) => text.parse().context("MTXFLEET_BENCH_SEEDS is no number")?,
+        Ok(text) => text.parse().context("MTXFLEET_BENCH_SEEDS is not a number")?,
         Err(_) => SEEDS,
     };
     ensure!(seeds > 0, "MTXFLEET_BENCH_SEEDS is 0: nothing to measure");
@@ -33,7 +34,7 @@ pub fn run() -> Result<()> {
     for lead in [90, 20] {
         let each = (1..=seeds).map(|seed| -> Result<(Frontier, Frontier)> {
             let (own, hpa) = frontiers(&Trace::weeks(seed, 4..=6, PEAK), Duration::from_secs(lead))?;
-            // On a single load a crowd alone decides at the far end: told, and no failure.
+            // With one seed, a single spike decides the far end of the frontier, so this is only logged.
             let compared = own.against(&hpa);
             let cheaper = compared.iter().filter(|point| point.cost < 1.0).count();
             eprintln!("lead {lead} s, seed {seed} alone: cheaper than HPA at {cheaper} of {} points", compared.len());
@@ -53,16 +54,16 @@ pub fn run() -> Result<()> {
         eprintln!("  it is at {:.5} % over capacity", dearest.over * 100.0);
         dearer += compared.iter().filter(|point| point.cost >= 1.0).count();
     }
-    ensure!(dearer == 0, "HPA's node-hours are fewer, or as many, at {dearer} points");
+    ensure!(dearer == 0, "HPA uses as few or fewer node-hours at {dearer} points");
     Ok(())
 }
 
 fn frontiers(trace: &Trace, lead: Duration) -> Result<(Frontier, Frontier)> {
     let mut policy = distribution_orchestrator::policy();
-    // The generated weeks say how many readers there are, and nothing else.
+    // The generated weeks contain only reader counts.
     policy.metrics.retain(|rule| rule.metric == Metric::Readers);
     policy.cpu_limit = None;
-    // It knows its world: how long nodes take to come, and how old figures are.
+    // Give the policy the true node start time and metric lag.
     (policy.lead.assumed, policy.lead.lag) = (lead, LAG);
     let world = World {
         lead,

@@ -1,8 +1,8 @@
-//! Planned handovers, many of them: frames lost, repeated, out of order, and how long workers waited.
+//! Runs many planned handovers, and measures lost, repeated and reordered frames and the workers' pauses.
 //!
-//! Sixteen workers at once go from server to server, over skews of up to 450 ms; see [`mtxfleet_tests::handovers`].
-//! 3,000 handovers on the stand-in, and 100 on the real server where it is found; `MTXFLEET_BENCH_HANDOVERS` sets
-//! another number for both.
+//! Sixteen workers move between servers concurrently, with skews of up to 450 ms (see [`mtxfleet_tests::handovers`]).
+//! The default is 3,000 handovers on the mock server and 100 on the real MediaMTX, if available.
+//! `MTXFLEET_BENCH_HANDOVERS` overrides both numbers.
 
 use std::time::Duration;
 
@@ -30,12 +30,12 @@ pub async fn run() -> Result<()> {
         let wanted = asked.unwrap_or(if server.kind == ServerKind::StandIn { ON_STAND_IN } else { ON_REAL });
         missed.extend(bench(&server, wanted).await?);
     }
-    // Only now: what was measured is printed whether it is good or not.
+    // Fail only at the end, so that all results are printed.
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
     Ok(())
 }
 
-/// Measures and prints it all; what is not as it should be.
+/// Runs the handovers, prints the results, and returns the missed goals.
 async fn bench(server: &ServerBinary, wanted: usize) -> Result<Vec<String>> {
     let plan = Plan { streams: STREAMS, moves: wanted, control_moves: 12 };
     let outcome = handovers::run(server, plan).await?;

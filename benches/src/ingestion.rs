@@ -1,7 +1,8 @@
-//! What becomes of cameras, and of those who read them, when an ingestion node is drained or crashes.
+//! Measures the effect on cameras and their readers when an ingestion node is drained or crashes. The readers are
+//! workers, and plain readers that reconnect immediately.
 //!
-//! `MTXFLEET_BENCH_CAMERAS` sets how many cameras the node has (100), `MTXFLEET_BENCH_PARTS` what is done (`publishing,pulled`). Readers
-//! are workers, and plain readers that reconnect at once.
+//! `MTXFLEET_BENCH_CAMERAS` sets the number of cameras on the node (default 100). `MTXFLEET_BENCH_PARTS` selects the
+//! tests (`publishing,pulled`).
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -26,22 +27,22 @@ use crate::figure::{Figure, number};
 const CAMERAS: usize = 100;
 const PARTS: &str = "publishing,pulled";
 
-/// In seconds, as all that follows.
+/// The goal for the duration of a drain. This and the next three values are in seconds.
 const DRAINED_WITHIN: f64 = 15.0;
 const AWAY_AT_MOST: f64 = 0.44;
-/// Beyond the wait for a keyframe.
+/// The allowed recovery time for readers, in addition to the wait for a keyframe.
 const READ_AGAIN_WITHIN: f64 = 3.0;
 
-/// Between two keyframes.
+/// The keyframe interval in seconds.
 pub const KEYFRAMES: f64 = 1.0;
 
-/// Hundreds of cameras take a while on a busy machine.
+/// A generous timeout, because hundreds of cameras are slow on a busy machine.
 const WITHIN: Duration = Duration::from_secs(600);
 
-/// Frames that every reader gets before something happens, and after.
+/// The number of frames that every reader receives before and after a fault.
 pub const FRAMES: usize = 25;
 
-/// What was sent right before a connection was cut may have come after.
+/// Frames sent within this time after a fault do not count as recovery, because they may have been in flight.
 pub const MARGIN: Duration = Duration::from_millis(100);
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -54,22 +55,22 @@ pub async fn run() -> Result<()> {
         missed.extend(match part {
             "publishing" => publishing(server.clone(), cameras).await?,
             "pulled" => pulled(server.clone(), cameras).await?,
-            other => bail!("MTXFLEET_BENCH_PARTS: {other:?} is none of {PARTS}"),
+            other => bail!("MTXFLEET_BENCH_PARTS contains {other:?}; expected one of {PARTS}"),
         });
     }
-    // Only now: what was measured is printed whether it is good or not.
+    // Fail only at the end, so that all results are printed.
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
     Ok(())
 }
 
-/// Prints a time, and gives what is wrong with it.
+/// Prints a duration, and returns a message if it exceeds `most`.
 pub fn judge(what: String, seconds: f64, most: f64, peer: (&str, f64)) -> Option<String> {
     let missed = (seconds > most).then(|| format!("{what}: {seconds:.1} s"));
     Figure::new(what, seconds, "s", format!("at most {most}")).beside(peer.0, peer.1).print();
     missed
 }
 
-/// The same for workers and for plain readers that read again after `crash`.
+/// Prints and checks the recovery times of workers and plain readers after `crash`.
 fn judge_readers(crash: &str, (workers, plain): (f64, f64), most: f64) -> Vec<String> {
     let (of_plain, of_workers) = ("plain readers that reconnect at once", "workers");
     let missed = [
@@ -79,14 +80,15 @@ fn judge_readers(crash: &str, (workers, plain): (f64, f64), most: f64) -> Vec<St
     missed.into_iter().flatten().collect()
 }
 
-/// After how long a reader had the first frame that was sent after a moment; all the time until now when it had none.
+/// Returns the seconds from `when` until the reader received a frame sent after `when`. If it received none, returns
+/// the time elapsed so far.
 pub fn again(sent: &[Arrival], got: &[Arrival], when: Instant) -> f64 {
     let after: HashSet<u64> = sent.iter().filter(|frame| frame.at > when + MARGIN).map(|frame| frame.hash).collect();
     let first = got.iter().filter(|frame| after.contains(&frame.hash)).map(|frame| frame.at).min();
     first.unwrap_or_else(Instant::now).saturating_duration_since(when).as_secs_f64()
 }
 
-/// Between two pictures that a camera sent since then.
+/// Returns the longest interval, in seconds, between two frames that a camera sent after `since`.
 fn longest_pause(sent: &[Arrival], since: Instant) -> f64 {
     let times: Vec<Instant> = sent.iter().map(|picture| picture.at).filter(|at| *at >= since).collect();
     times.windows(2).map(|pair| pair[1].duration_since(pair[0]).as_secs_f64()).fold(0.0, f64::max)
@@ -98,7 +100,7 @@ struct Readers {
 }
 
 impl Readers {
-    /// One of each kind for each stream.
+    /// Starts one worker and one plain reader for each stream.
     async fn start(lab: &Lab, streams: &[String]) -> Result<Self> {
         let mut opening = tokio::task::JoinSet::new();
         for (place, stream) in streams.iter().enumerate() {
@@ -124,7 +126,8 @@ impl Readers {
         .await
     }
 
-    /// The longest that a worker, and a plain reader, was without what came after a moment. `sent`: of each stream.
+    /// Returns the longest recovery time after `when` among the workers and among the plain readers. `sent` holds each
+    /// stream's frames.
     async fn longest_again(self, sent: &[Vec<Arrival>], when: Instant) -> (f64, f64) {
         let (mut of_workers, mut of_plain) = (0.0_f64, 0.0_f64);
         for ((worker, reader), sent) in self.workers.into_iter().zip(self.plain).zip(sent) {
@@ -135,7 +138,7 @@ impl Readers {
     }
 }
 
-/// Waits until so many streams flow; which node has each.
+/// Waits until `count` streams are flowing, and returns the owner of each.
 async fn flowing(lab: &Lab, count: usize) -> Result<HashMap<String, NodeId>> {
     let agent = &lab.node(&NodeId::new("dist-1")?)?.agent;
     wait_for(format!("{count} streams"), WITHIN, async || -> Result<_> {
@@ -147,7 +150,7 @@ async fn flowing(lab: &Lab, count: usize) -> Result<HashMap<String, NodeId>> {
     .await
 }
 
-/// Cameras that publish, by their streams' names.
+/// Starts `count` publishing cameras and returns them by stream name.
 async fn begin(lab: &Lab, name: &str, count: usize, habit: Habit) -> Result<HashMap<String, OddCamera>> {
     let mut cameras = HashMap::new();
     for stream in (1..=count).map(|number| format!("{name}{number}")) {
@@ -161,7 +164,7 @@ async fn publishing(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     let builder = Lab::builder().ingestion(2).distribution(2).settings(Settings::demo()).server(server);
     let mut lab = builder.start().await?;
     let (first, second) = (NodeId::new("ingest-1")?, NodeId::new("ingest-2")?);
-    // So that all cameras are at one node.
+    // Drain the second node first, so that all cameras connect to the first.
     let other = &lab.node(&second)?.agent;
     drain::run(other, "bench", WITHIN, |_| {}).await?;
     let drained = begin(&lab, "cam", count, Habit::None).await?;
@@ -207,14 +210,15 @@ async fn publishing(server: ServerBinary, count: usize) -> Result<Vec<String>> {
 
 async fn pulled(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
-    // So that all cameras of a node are taken over at once. The stand-in does not read its file again.
+    // Adding paths through the file lets a node take over all cameras in one step. The mock server does not reload its
+    // file.
     let server_files = server.kind != ServerKind::StandIn;
     let settings = Settings { cameras, server_files, ..Settings::demo() };
     let bare = Bare::start(&server)?;
     let builder = Lab::builder().ingestion(2).distribution(2).settings(settings);
     let mut lab = builder.server(server).start().await?;
     let camera = OddCamera::start(bare.ingestion, "cam", Habit::FewPictures).await?;
-    // One picture under many names, of which each node has half.
+    // Pull one camera under many names. Each node gets half of them.
     let url = format!("rtsp://{}/cam", bare.ingestion);
     let entry = |number: usize| format!("[[camera]]\nname = \"cam{number}\"\nurl = \"{url}\"\n");
     std::fs::write(lab.folder().join("cameras.toml"), (1..=2 * count).map(entry).collect::<String>())?;
@@ -231,7 +235,7 @@ async fn pulled(server: ServerBinary, count: usize) -> Result<Vec<String>> {
     Ok(judge_readers(&crash, took, READ_AGAIN_WITHIN + KEYFRAMES))
 }
 
-/// Two servers without a fleet: one takes the camera, the other pulls it from there.
+/// Two standalone servers without a fleet. One receives the camera, and the other pulls from the first.
 pub struct Bare {
     pub ingestion: SocketAddr,
     pub distribution: SocketAddr,

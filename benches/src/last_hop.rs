@@ -1,7 +1,9 @@
-//! Nodes of either role are drained, killed and frozen behind `mtxfleet balancer`, at random moments, under cameras that publish with a
-//! keyframe each 1, 4 and 10 s. Each has an RTSP viewer and a worker; so have two more cameras, which come through HAProxy.
+//! Drains, kills and freezes nodes of both roles at random moments behind `mtxfleet balancer`. The cameras publish with
+//! keyframe intervals of 1, 4 and 10 s, and each has an RTSP viewer and a worker. The baseline is two more such cameras
+//! behind HAProxy.
 //!
-//! `MTXFLEET_BENCH_CRASHES` sets how many drains, and how many crashes, each role has (50). Half of the crashes are freezes.
+//! `MTXFLEET_BENCH_CRASHES` sets the number of drains and of crashes per role (default 50). Half of the crashes are
+//! freezes.
 
 use std::time::Duration;
 
@@ -53,6 +55,6 @@ pub async fn run() -> Result<()> {
     let pause = held.iter().map(|fate| fate.viewer.longest_pause_ms).max().unwrap_or_default() as f64;
     Figure::new(format!("longest pause of a viewer, {of}"), pause, "ms", "none").print();
     ensure!(held.iter().all(Fate::noticed_nothing), "{held:#?}");
-    ensure!(!controls.iter().all(Fate::noticed_nothing), "nobody noticed anything through HAProxy either");
+    ensure!(!controls.iter().all(Fate::noticed_nothing), "the HAProxy baseline was not affected either, so this proves nothing");
     Ok(())
 }

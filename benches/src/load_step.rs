@@ -1,8 +1,8 @@
-//! From a step of the load to the call of the cloud, beyond the window that has to agree first.
+//! Measures the delay from a load step to the scale-up call to the cloud, excluding the policy's stabilization window.
 //!
-//! Four readers more ask for one node more. The window counts from the moment at which all of them read; the cloud is told
-//! to keep one instance more, and launches none, so that nothing else happens meanwhile.
-//! `MTXFLEET_BENCH_STEPS` sets how many steps (60).
+//! Each step adds four readers, which require one more node. The window starts when all of them are reading. The mock
+//! cloud accepts the new size but launches nothing, so that nothing else changes. `MTXFLEET_BENCH_STEPS` sets the
+//! number of steps (default 60).
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
     let count: usize = match std::env::var("MTXFLEET_BENCH_STEPS") {
-        Ok(text) => text.parse().context("MTXFLEET_BENCH_STEPS is no number")?,
+        Ok(text) => text.parse().context("MTXFLEET_BENCH_STEPS is not a number")?,
         Err(_) => STEPS,
     };
     ensure!(count > 0, "MTXFLEET_BENCH_STEPS is 0: nothing to measure");
@@ -48,10 +48,10 @@ pub async fn run() -> Result<()> {
             let receives = async || if reader.receives() { Ok(()) } else { Err("nothing") };
             wait_for("frames at a reader", PATIENCE, receives).await?;
         }
-        // A fleet that has just begun has nobody yet who decides.
+        // A new fleet has no orchestrator yet.
         leadership::wait_reason(&lab, Role::Distribution, &format!("ask for {MIN} node(s)"), PATIENCE).await?;
         for size in MIN + 1..=MAX {
-            // Anywhere between two looks, rounds of gossip and decisions.
+            // Vary the timing relative to polls, gossip rounds and decisions.
             tokio::time::sleep(Duration::from_millis(300 + late.len() as u64 * 137 % 1_000)).await;
             let step = readers(PER_NODE);
             let asked = cycles::asked_after(&lab, &step, size).await?;
@@ -61,7 +61,7 @@ pub async fn run() -> Result<()> {
             crowd.extend(step);
         }
         drop(crowd);
-        // The next round begins at the least again: by hand, since nobody is there to be drained.
+        // Reset to the minimum manually, because there are no extra nodes to drain.
         cloud.set_desired(MIN).await?;
         let is_small = async || -> Result<()> {
             let group = cloud.group().await?;
@@ -70,7 +70,7 @@ pub async fn run() -> Result<()> {
         };
         tokio::time::sleep(2 * WINDOW).await;
         cloud.set_desired(MIN).await?;
-        wait_for("the least to be desired", PATIENCE, is_small).await?;
+        wait_for("the desired size to be the minimum", PATIENCE, is_small).await?;
     }
     late.sort_by(f64::total_cmp);
     let at = |share: f64| late[((late.len() as f64 * share).ceil() as usize).clamp(1, late.len()) - 1];
@@ -79,7 +79,7 @@ pub async fn run() -> Result<()> {
         late.len(),
         lab.server.kind
     );
-    // KEDA polls every 30 s, HPA looks every 15 s: their documentation. Not run here.
+    // By their documentation, KEDA polls every 30 s and HPA every 15 s. These values are not measured.
     Figure::new(format!("p50 {what}"), at(0.50), "s", "1").beside("HPA's period, by its documentation", 15.0).print();
     Figure::new(format!("p99 {what}"), at(0.99), "s", "1").print();
     Figure::new(format!("longest {what}"), at(1.0), "s", "1").print();

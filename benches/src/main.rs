@@ -1,7 +1,7 @@
-//! Every figure of the design, with its peer beside it: `mtxfleet-bench NAME`.
+//! The benchmark runner: `mtxfleet-bench NAME`. All benchmarks share one binary so that it is linked only once.
 //!
-//! Each bench prints its [`figure::Figure`]s on standard output, one JSON object a line, and its progress on standard
-//! error. `make bench` runs them all and puts the lines into `target/bench.json`. One program, since it is linked once.
+//! Each benchmark prints its [`measurement::Measurement`]s to standard output, one JSON object per line, and its
+//! progress to standard error. `make bench` runs them all and collects the results in `target/bench.json`.
 
 mod agent_cost;
 mod amplification;
@@ -68,6 +68,6 @@ fn main() -> Result<()> {
         "viewers" => viewers::run(),
         "worker_memory" => worker_memory::run(rest),
         "zones" => zones::run(),
-        _ => bail!("mtxfleet-bench NAME, where NAME is a file of benches/src: agent_cost, crashes, ..."),
+        _ => bail!("usage: mtxfleet-bench NAME, where NAME is a file in benches/src: agent_cost, crashes, ..."),
     }
 }

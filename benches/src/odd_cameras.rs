@@ -1,10 +1,11 @@
-//! Cameras with odd habits through crashes of distribution nodes, and through restarts of their workers: frames lost that a
-//! recording has, frames that come twice, and how soon after the first recorded frame all is live again.
+//! Tests cameras with unusual behaviour through distribution node crashes and worker restarts. It measures recorded
+//! frames that were lost, duplicate frames, and the time from the first recorded frame until the stream is live again.
 //!
-//! All cameras at once, with a worker each; a plain reader that reconnects at once meets the same crashes. Clocks are put forwards
-//! and back every minute meanwhile, in the time zone of Berlin, and beside it in that of New York.
-//! `MTXFLEET_BENCH_ODD_CRASHES` sets how many crashes in each zone, and how many restarts (50). Needs MediaMTX
-//! itself, which records.
+//! All cameras run concurrently with one worker each. The baseline is a plain reader that reconnects immediately.
+//! Meanwhile, daylight saving time changes every minute, in one run for Berlin and a parallel run for New York.
+//!
+//! `MTXFLEET_BENCH_ODD_CRASHES` sets the number of crashes and of restarts per time zone (default 50). Requires the
+//! real MediaMTX for recording.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -42,23 +43,25 @@ const HABITS: [(&str, Habit); 7] = [
 const DAMAGED: &str = "an empty and a cut-off recording before each crash";
 const B_FRAMES: &str = "B-frames";
 
-/// Frames that every worker gets between two crashes: more than a burst has.
+/// The number of frames that every worker receives between two crashes. It exceeds the size of a burst.
 const AT_REST: usize = 130;
 
-/// A frame that comes so much later than usual is not live. Once [`AT_REST`] others have come in a row, it is the machine's doing.
+/// A frame that is this much later than usual does not count as live. After [`AT_REST`] consecutive timely frames,
+/// further delays are attributed to the machine.
 const LATE: Duration = Duration::from_millis(500);
 const LIVE_WITHIN: Duration = Duration::from_secs(5);
 
-/// MediaMTX's recorder fails at an odd stamp, and pauses for so long. Only its next recording tells a worker that none has what it lacks.
+/// MediaMTX's recorder pauses for this long after a bad timestamp. A worker learns that the frames were not recorded
+/// only when the next recording starts.
 const RECORDER_PAUSES: Duration = Duration::from_secs(2);
 
-/// A frame may be on its way for so long when reading ends.
+/// Frames sent within this time before reading ends may still be in flight.
 const IN_FLIGHT: Duration = Duration::from_secs(3);
 
-/// Ticks between two pictures of a camera with a good clock.
+/// The ticks between two frames of a camera with a correct clock.
 const STEP: i64 = 3_600;
 
-/// The zone is the process's own, and of all that it starts: each has a process.
+/// Runs each time zone in its own process, because the zone applies to a process and all its children.
 pub fn run(arguments: &[String]) -> Result<()> {
     if let [zone] = arguments {
         return in_zone(zone);
@@ -76,7 +79,7 @@ pub fn run(arguments: &[String]) -> Result<()> {
             failed.push(city);
         }
     }
-    ensure!(failed.is_empty(), "not as it should be in {}", failed.join(" and in "));
+    ensure!(failed.is_empty(), "goals were missed in {}", failed.join(" and in "));
     Ok(())
 }
 
@@ -94,16 +97,16 @@ async fn in_zone(zone: &str) -> Result<()> {
     let mut missed = crashes(lab, &cameras, count, zone).await?;
     let (lab, cameras) = Cameras::start(server).await?;
     missed.extend(restarts(lab, &cameras, count, zone).await?);
-    // Only now: what was measured is printed whether it is good or not.
+    // Fail only at the end, so that all results are printed.
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
     Ok(())
 }
 
-/// One camera, and what is known of it.
+/// One camera under test.
 struct Subject {
     what: &'static str,
     stream: String,
-    /// The ingestion node that it publishes to, and where that records it.
+    /// The ingestion node that the camera publishes to. `recordings` is its recording directory there.
     node: NodeId,
     recordings: PathBuf,
     truth: Truth,
@@ -115,7 +118,7 @@ enum Truth {
     Read(ReconnectingReader),
 }
 
-/// Recorded pictures of each stream.
+/// The hashes of the recorded frames of each stream.
 type Recorded = HashMap<String, HashSet<u64>>;
 
 struct Cameras(Vec<Subject>);
@@ -130,7 +133,7 @@ impl Cameras {
         let truth = Truth::Read(lab.record_camera("cam1").await?);
         let mut cameras = vec![(B_FRAMES, "cam1".to_owned(), first, truth)];
         for (number, (what, habit)) in HABITS.into_iter().enumerate() {
-            // Its server is killed time and again, which would meet others.
+            // This camera gets its own node, because its server is killed repeatedly.
             let (node, at) = if what == DAMAGED { (of_damaged, at_damaged) } else { (first, at) };
             let stream = format!("odd{number}");
             let camera = OddCamera::start(*at, &stream, habit).await.context(what)?;
@@ -145,7 +148,7 @@ impl Cameras {
         Ok((lab, Self(subjects)))
     }
 
-    /// What a power cut and a full disk leave behind: a recording that ends within a fragment, and an empty one.
+    /// Simulates a power cut and a full disk by truncating one recording inside a fragment and creating an empty one.
     async fn damage(&self, lab: &mut Lab) -> Result<()> {
         let subject = self.0.iter().find(|subject| subject.what == DAMAGED).context("it is there")?;
         let server = &mut lab.node_mut(&subject.node)?.server;
@@ -157,14 +160,14 @@ impl Cameras {
         if let Some(fragment) = fragment {
             File::options().write(true).open(&newest)?.set_len(fragment as u64 + 8)?;
         }
-        // Of the same second, as MediaMTX names it in this zone: it deletes at its start what seems old to it.
-        let (second, _) = newest.to_str().and_then(|name| name.rsplit_once('-')).context("no name of MediaMTX's")?;
+        // Reuse the newest file's timestamp for the name, because MediaMTX deletes files that look old when it starts.
+        let (second, _) = newest.to_str().and_then(|name| name.rsplit_once('-')).context("not a MediaMTX recording name")?;
         File::create(format!("{second}-999999.mp4"))?;
         server.process.restart()?;
         server.wait_ready().await
     }
 
-    /// Adds the pictures that are recorded by now, in files that have changed since.
+    /// Adds the frames from recording files that have changed after `since`.
     fn look(&self, found: &mut Recorded, since: SystemTime) -> Result<()> {
         for subject in &self.0 {
             let read = if let Truth::Odd(_) = subject.truth { numbered } else { encoded };
@@ -174,7 +177,8 @@ impl Cameras {
         Ok(())
     }
 
-    /// Waits for every worker. One that is late has failed, and is waited for no more.
+    /// Waits until `is_there` holds for every worker. A worker that times out is marked as failed and skipped from then
+    /// on.
     async fn wait(&self, what: &str, failed: &mut [bool], mut is_there: impl FnMut(usize) -> bool) {
         let mut late = Vec::new();
         let waited = wait_for(what, WITHIN, async || {
@@ -183,18 +187,18 @@ impl Cameras {
         });
         if waited.await.is_err() {
             for place in late {
-                eprintln!("waited {WITHIN:?} for {what}, in vain: {}", self.0[place].what);
+                eprintln!("timed out after {WITHIN:?} waiting for {what}: {}", self.0[place].what);
                 failed[place] = true;
             }
         }
     }
 }
 
-/// What a reader got of what was sent.
+/// The differences between what a reader received and what was sent.
 #[derive(Debug, Default, Clone, Copy)]
 struct Found {
     lost: usize,
-    /// Of these, those that a recording has.
+    /// The lost frames that a recording contains.
     lost_though_recorded: usize,
     twice: usize,
     out_of_order: usize,
@@ -202,7 +206,8 @@ struct Found {
 }
 
 impl Found {
-    /// By content, which no two pictures share. `marked`: of each frame that came, whether it was said that it may come again.
+    /// Compares frames by content, which must be unique. `marked` says for each received frame whether it was flagged
+    /// as a possible repeat.
     fn by_content(
         sent: &[Arrival],
         recorded: &HashSet<u64>,
@@ -234,7 +239,8 @@ impl Found {
         found
     }
 
-    /// By the camera's clock, where pictures repeat each other; whether each may come again. All of it is recorded.
+    /// Compares frames by timestamp, for cameras whose content repeats. Each item is a timestamp and a possible-repeat
+    /// flag. All frames are assumed to be recorded.
     fn by_time(frames: impl IntoIterator<Item = (i64, bool)>) -> Self {
         let (mut found, mut last) = (Self::default(), None::<i64>);
         for (time, may_be_again) in frames {
@@ -255,14 +261,14 @@ impl Found {
     }
 }
 
-/// A frame in a worker's log, `F HASH KIND TIME`: its time, and whether it is marked as one that may come again.
+/// Parses a worker's log line `F HASH KIND TIME` into the timestamp and a possible-repeat flag.
 fn timed(line: &str) -> Option<(i64, bool)> {
     let mut words = line.strip_prefix("F ")?.split(' ').skip(1);
     let kind = words.next()?;
     Some((words.next()?.parse().ok()?, ["early", "replayed"].contains(&kind)))
 }
 
-/// For how long frames came late after a moment, before they came as they use to.
+/// Returns how long frames kept arriving late after `when`, before their delay returned to normal.
 fn late_for(sent: &[Arrival], got: &[Arrival], when: Instant, until: Instant) -> Duration {
     let places: HashMap<u64, Instant> = sent.iter().map(|frame| (frame.hash, frame.at)).collect();
     let delay = |frame: &Arrival| Some(frame.at.saturating_duration_since(*places.get(&frame.hash)?));
@@ -299,7 +305,7 @@ async fn crashes(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> R
     };
     at_rest().await;
     let (mut recorded, mut looked, mut met) = (Recorded::new(), UNIX_EPOCH, Vec::new());
-    // One more, the first, brings all workers to one node.
+    // The extra first crash moves all workers to one node.
     for number in 0..=count {
         let (busiest, legs): (NodeId, usize) = lab.legs().await?.swap_remove(0);
         eprintln!("{zone}: crash {number} of {count}, {busiest}: {legs} legs");
@@ -307,7 +313,8 @@ async fn crashes(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> R
         kill(&mut lab, &busiest)?;
         at_rest().await;
         met.push((killed, Instant::now()));
-        // While that node is away: the balancer would send this worker there, alone, and the next crash would not meet it.
+        // Do this while the node is down. Otherwise the balancer could send this worker there alone, and the next crash
+        // would miss it.
         cameras.damage(&mut lab).await?;
         at_rest().await;
         bring_back(&mut lab, &busiest).await?;
@@ -350,11 +357,11 @@ async fn crashes(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> R
         )
         .print();
         let late = met.iter().map(|(killed, over)| late_for(&sent, &got.arrivals, *killed, *over)).max();
-        // Pictures that repeat do not say how late they come.
+        // The delay of repeating frames cannot be measured by content.
         let late = late.filter(|_| !is_still).unwrap_or_default();
         let is_late = if is_still { failed } else { subject.is_late(late, failed, &what) };
         if found.lost_though_recorded + found.wrong() > 0 || is_late {
-            missed.push(format!("{what}: {found:?}, live after {late:?}; told: {:?}", got.discontinuities));
+            missed.push(format!("{what}: {found:?}, live after {late:?}; reported: {:?}", got.discontinuities));
         }
     }
     Ok(missed)
@@ -376,7 +383,7 @@ async fn restarts(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> 
     for number in 1..=count {
         workers.iter_mut().for_each(|worker| worker.process.kill());
         cameras.damage(&mut lab).await?;
-        // As good as random, and the same in every run.
+        // A hash is random enough here and makes runs repeatable.
         let away = Duration::from_millis(mtxfleet_wire::fnv1a(&number.to_le_bytes()) % 3_000);
         eprintln!("{zone}: restart {number} of {count}, after {away:?}");
         tokio::time::sleep(away).await;
@@ -412,7 +419,7 @@ async fn restarts(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> 
         let found = if subject.is_still() {
             Found::by_time(worker.log()?.lines().filter_map(timed))
         } else {
-            // Those that are marked are left out already.
+            // Frames flagged as repeats have already been filtered out.
             let unmarked = std::iter::repeat(false);
             Found::by_content(&subject.sent(), &recorded[&subject.stream], &lives.frames, unmarked, ended)
         };
@@ -423,7 +430,7 @@ async fn restarts(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> 
         let is_late = subject.is_late(longest, failed, &what);
         if found.lost_though_recorded + found.wrong() > 0 || is_late || !lives.errors.is_empty() {
             missed
-                .push(format!("{what}: {found:?}, live after {longest:?}; told: {:?} {:?}", lives.gaps, lives.errors));
+                .push(format!("{what}: {found:?}, live after {longest:?}; reported: {:?} {:?}", lives.gaps, lives.errors));
         }
     }
     Ok(missed)
@@ -447,7 +454,8 @@ impl Subject {
         }
     }
 
-    /// Prints how long it took from the first recorded frame to live ones, and judges it. One that `failed` never had any.
+    /// Prints the time from the first recorded frame to live frames, and returns whether it missed the goal. A `failed`
+    /// worker never became live.
     fn is_late(&self, took: Duration, failed: bool, what: &str) -> bool {
         let took = if failed { WITHIN } else { took };
         let most = match self.habit() {

@@ -1,7 +1,8 @@
-//! Redis away for ten minutes while the load changes: frames lost by workers, and whether anything shrank.
+//! Stops Redis for ten minutes under changing load. It measures frames lost by workers, and checks that the cluster
+//! never shrinks.
 //!
-//! Viewers come and go every half a minute, and a node is drained by an operator who insists. The cluster may grow, and may
-//! not shrink; when Redis is back all catches up. `MTXFLEET_BENCH_OUTAGE` sets the seconds (600).
+//! Viewers come and go every 30 seconds, and an operator forces one drain. The cluster may grow during the outage, and
+//! must shrink again when Redis returns. `MTXFLEET_BENCH_OUTAGE` sets the outage in seconds (default 600).
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +27,7 @@ const TIDE: Duration = Duration::from_secs(30);
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
     let away = match std::env::var("MTXFLEET_BENCH_OUTAGE") {
-        Ok(text) => Duration::from_secs(text.parse().context("MTXFLEET_BENCH_OUTAGE is no number")?),
+        Ok(text) => Duration::from_secs(text.parse().context("MTXFLEET_BENCH_OUTAGE is not a number")?),
         Err(_) => AWAY,
     };
     ensure!(away >= 2 * TIDE, "MTXFLEET_BENCH_OUTAGE: at least {} s", 2 * TIDE.as_secs());
@@ -53,7 +54,7 @@ pub async fn run() -> Result<()> {
         if !drained && began.elapsed() > away / 2 {
             drained = true;
             drain_the_busiest(&lab).await?;
-            // By an operator's order, which is no shrinking.
+            // An operator's drain does not count as shrinking.
             before = lab.cloud()?.group().await?.desired;
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -65,7 +66,7 @@ pub async fn run() -> Result<()> {
     lab.cloud()?.wait_size(2, WITHIN).await?;
     let caught_up = back.elapsed();
     audience.wait_for_more(25, PATIENCE).await?;
-    // ffmpeg ends when its connection does.
+    // ffmpeg exits when it is disconnected, so this checks that no camera was.
     lab.cameras.iter_mut().try_for_each(|camera| camera.process.check_alive())?;
     all_was_available(&lab).await?;
     let results = audience.finish().await?;
@@ -77,8 +78,8 @@ pub async fn run() -> Result<()> {
     let figure = format!("times that the group was made smaller, {most} instances at most, {of}");
     Figure::new(figure, shrank.into(), "times", "0").print();
     Figure::new(format!("small again after it is back, {of}"), caught_up.as_secs_f64(), "s", "").print();
-    ensure!(shrank == 0, "it shrank {shrank} times without Redis");
-    ensure!(most == 4, "{most} instances at most: it did not grow without Redis");
+    ensure!(shrank == 0, "the cluster shrank {shrank} times without Redis");
+    ensure!(most == 4, "the cluster peaked at {most} instances, so it did not grow without Redis");
     let imperfect: Vec<_> = results.imperfect().collect();
     ensure!(imperfect.is_empty(), "{imperfect:#?}");
     Ok(())
@@ -88,13 +89,13 @@ fn viewers(lab: &Lab, count: u32) -> Vec<ReconnectingReader> {
     (0..count).map(|at| lab.plain_reader(&lab.cameras[at as usize % lab.cameras.len()].name)).collect()
 }
 
-/// Nothing crashed, and nodes that were drained and ended were none that failed.
+/// Checks that the availability report shows no downtime. Drained and terminated nodes must not count as failed.
 async fn all_was_available(lab: &Lab) -> Result<()> {
     let lines = lab.nodes[0].agent.availability().await?.lines;
     let nodes = lines.iter().filter(|line| matches!(line.of, Subject::Node(_))).count();
-    ensure!(nodes > 4, "{nodes} nodes in the figures, of all that ran");
+    ensure!(nodes > 4, "the availability report lists only {nodes} nodes");
     for line in lines {
-        // A busy machine may have somebody suspected for a moment.
+        // On a busy machine, a node may be suspected briefly.
         ensure!(line.day.ratio().is_none_or(|ratio| ratio >= 0.98), "{line:?}");
     }
     Ok(())
@@ -106,7 +107,7 @@ async fn drain_the_busiest(lab: &Lab) -> Result<()> {
     let node = nodes.iter().find(|node| node.id == busiest).context("it is of the cloud")?;
     let order = DrainOrder { force: true, ..DrainOrder::default() };
     node.api.drain(&order).await?.map_err(|refusal| anyhow::anyhow!("refused: {refusal}"))?;
-    // Its instance ends with decrement, and the load, where it is high, asks for another.
+    // Terminating the instance lowers the desired size. High load then raises it again.
     wait_for("the drained instance to end", WITHIN, async || -> Result<()> {
         let group = lab.cloud()?.group().await?;
         ensure!(group.instance(&node.instance).is_none(), "{group:?}");

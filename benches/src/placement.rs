@@ -1,4 +1,5 @@
-//! Cameras that move when one of N ingestion nodes comes or goes, averaged over which, and the node with the most.
+//! Measures camera placement: how many cameras move on average when one of N ingestion nodes joins or leaves, and the
+//! load of the fullest node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -7,10 +8,10 @@ use crate::figure::Figure;
 use mtxfleet_leader::placement::{BALANCE, Placer, bound, moved, place};
 use mtxfleet_wire::{NodeId, StreamName, rendezvous_score};
 
-/// Fleets with other names, over which each figure is averaged.
+/// The number of fleets, with different names, over which each result is averaged.
 const FLEETS: usize = 10;
 
-/// Nodes that go, of each fleet, at most: the large ones take long.
+/// The maximum number of nodes removed in turn per fleet, because large fleets are slow.
 const GONE: usize = 12;
 
 pub fn run() {
@@ -52,7 +53,7 @@ fn figures(nodes: usize, per_node: usize) {
             had_unbounded += its(&unbounded, gone);
         }
     }
-    // What those that went had is 1/N on average; of a sample it is not, and that is no merit and no fault.
+    // Divide by the cameras that the removed nodes actually had. That is 1/N on average, but a sample varies.
     let share = |moves: usize, had: usize| moves as f64 / had as f64;
     let mean = |most: usize| most as f64 / per_node as f64;
     let of = format!("{nodes} nodes of {per_node} cameras");

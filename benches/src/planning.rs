@@ -1,9 +1,8 @@
-//! How long one orchestrator takes to decide and plan: 200 nodes that carry 10,000 streams and 16,000 readers.
+//! Measures how long an orchestrator takes to decide and plan for 200 nodes with 10,000 streams and 16,000 readers.
 //!
-//! Every look differs from the last: loads move, now and then a node falls silent, falls ill, or the load doubles or
-//! halves, so that each kind of plan is made. A look is what the leader does twice a second: count what gossip says, decide,
-//! choose victims, make the plan. The plan checker is
-//! run on such plans by the leader's own tests.
+//! One round is what the leader does twice per second: aggregate the gossip, decide, choose nodes to remove and build
+//! the plan. The load changes in every round. Occasionally a node drains or becomes unhealthy, or the load doubles or
+//! halves, so that every kind of plan occurs. The leader's own tests run the plan checker on such plans.
 
 use std::collections::BTreeSet;
 use std::hint::black_box;
@@ -33,7 +32,7 @@ pub fn run() -> Result<()> {
     Ok(())
 }
 
-/// Prints the figures of one role, and gives the median.
+/// Prints the results for one role and returns the median time.
 fn steering(role: Role) -> Duration {
     let policy = match role {
         Role::Ingestion => ingestion_orchestrator::policy(),
@@ -54,13 +53,13 @@ fn steering(role: Role) -> Duration {
         took.push(cpu_time().saturating_sub(before));
         plans += u32::from(steered.plan.is_some());
     }
-    eprintln!("{role}: {plans} plans in {LOOKS} looks");
+    eprintln!("{role}: {plans} plans in {LOOKS} rounds");
     let what = format!("{role}: one look at {NODES} nodes with {STREAMS} streams, decided and planned");
     print(&what, "under 5", took)
 }
 
-/// What each node of the role does when the cameras' takers change, and keeps until they do again. Gives the median with
-/// the orders of the other nodes known, as they are after the first time.
+/// Measures camera placement, which every ingestion node recomputes when the set of eligible nodes changes. Returns the
+/// median time with the per-node rankings cached, as they are after the first run.
 fn placing() -> Duration {
     let cameras: Vec<StreamName> =
         (0..STREAMS).map(|at| StreamName::new(format!("cam{at}")).expect("a good name")).collect();
@@ -98,7 +97,7 @@ fn print(what: &str, goal: &str, mut took: Vec<Duration>) -> Duration {
     median
 }
 
-/// As gossip would say it, by way of JSON, so that what is new in a report is at its default.
+/// Builds a member from JSON, as gossip would, so that newly added fields get their defaults.
 fn member(number: u32, role: Role) -> Member {
     let zone = ["a", "b", "c"][number as usize % 3];
     let facts = json!({
@@ -111,13 +110,13 @@ fn member(number: u32, role: Role) -> Member {
         "disk_free": 100_000_000_000_u64, "capacity": 1_000_000_000, "redis": true, "sampled": 1,
     });
     let node = NodeId::new(format!("node-{number:03}")).expect("a good name");
-    let read = "as gossip has it";
+    let read = "a valid gossip report";
     let (facts, load) = (serde_json::from_value(facts).expect(read), serde_json::from_value(load).expect(read));
     Member::heard(Peer { facts: Some(facts), load: Some(load), ..Peer::silent(node) }, Mono::default())
 }
 
 fn change(fleet: &mut [Member], random: &mut Random, scale: &mut f64) {
-    // Every few minutes half or double the load, for a few minutes.
+    // Every few minutes, roughly halve or double the load for a few minutes.
     if random.unit() < 0.003 {
         *scale = if *scale == 1.0 { 0.5 + 1.2 * random.unit() } else { 1.0 };
     }
@@ -132,7 +131,7 @@ fn change(fleet: &mut [Member], random: &mut Random, scale: &mut f64) {
     }
 }
 
-/// A node drains, is back, falls silent or ill.
+/// Occasionally makes a node drain, become unhealthy or recover.
 fn sometimes(load: &mut LoadReport, random: &mut Random) {
     match random.unit() {
         chance if chance < 0.000_05 => load.state = NodeState::Draining,

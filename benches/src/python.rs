@@ -1,14 +1,14 @@
-//! What a frame costs a Python program more than one in Rust: the same stream, read by a program of each kind in turns.
+//! Measures the per-frame overhead of the Python module compared with Rust. Both read the same stream in alternating
+//! runs.
 //!
-//! A camera of a few lines (below) serves RTSP from this process: H.264, a keyframe every 50, frames of 9 packets, 10 kB.
-//! Each reader is a process of its own with the worker library on two threads, and takes each frame's bytes and time. Once
-//! the frames come one by one, 1,000 a second, so that the reader sleeps before each: the CPU time of the whole process
-//! counts, since waking up and taking the GIL back is what Python adds. And once as fast as they can be read: the time on
-//! the clock counts.
+//! A minimal camera in this process serves H.264 with a keyframe every 50 frames, and frames of 9 packets (10 kB). Each
+//! reader is a separate process that runs the worker library on two threads and reads each frame's data and timestamp.
 //!
-//! Then many cameras in one program, beside PyAV and OpenCV: `python/cameras.py`, which also runs alone.
+//! The paced test sends 1,000 frames per second and measures CPU time, because Python's overhead is in waking up and
+//! reacquiring the GIL. The unpaced test sends as fast as possible and measures elapsed time. `python/cameras.py`,
+//! which can also run alone, compares many cameras in one program with PyAV and OpenCV.
 //!
-//! The wheel is `$MTXFLEET_WHEEL`, an optimised one (`make wheel`).
+//! `$MTXFLEET_WHEEL` must name an optimized wheel (`make wheel`).
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -24,33 +24,33 @@ use serde::Deserialize;
 const PAYLOAD: usize = 1_200;
 const PACKETS: usize = 9;
 const GOP: usize = 50;
-/// Rounds; the readers take turns in each.
+/// The number of rounds. Each reader runs once per round.
 const ROUNDS: usize = 3;
-/// Times as much for each frame as in Rust, at most.
+/// The maximum allowed per-frame cost relative to Rust.
 const GOAL: f64 = 2.4;
 
-/// Frames before counting begins, frames counted, and frames a second (`None`: as fast as they are read).
+/// The number of warm-up frames, the number of measured frames, and the frame rate (`None` is unlimited).
 const PACED: (usize, usize, Option<f64>) = (500, 6_000, Some(1_000.0));
 const UNPACED: (usize, usize, Option<f64>) = (2_000, 40_000, None);
 
-/// What a program with many cameras measured.
+/// The results of one run of `python/cameras.py`.
 #[derive(Debug, Deserialize)]
 struct Watched {
     way: String,
     cameras: u32,
-    /// Seconds until all of them were there.
+    /// The seconds until all cameras had delivered a frame.
     opened_s: f64,
-    /// Of a core, for each camera.
+    /// The CPU use per camera, in percent of a core.
     cpu_percent: f64,
-    /// Median and 99 of 100, when the model gets a picture.
+    /// The median age of a frame when the model receives it. `oldest_ms` is the 99th percentile.
     age_ms: f64,
     oldest_ms: f64,
 }
 
-/// Milliseconds; of 99 pictures of 100.
+/// The goal for the 99th percentile of the frame age, in milliseconds.
 const NEW: f64 = 100.0;
 
-/// What a reader measured.
+/// The time per frame that a reader measured, in microseconds.
 #[derive(Debug, Deserialize)]
 struct Spent {
     cpu_us: f64,
@@ -63,7 +63,7 @@ pub async fn run(arguments: &[String]) -> Result<()> {
         return read(url, first.parse()?, count.parse()?).await;
     }
     let Some(wheel) = std::env::var(WHEEL).ok() else {
-        eprintln!("SKIPPED: Python beside Rust: no wheel; `make wheel` builds one, {WHEEL} names it");
+        eprintln!("SKIPPED: Python compared with Rust: no wheel; build one with `make wheel` and set {WHEEL}");
         return Ok(());
     };
     let folder = tempfile::tempdir()?;
@@ -108,12 +108,12 @@ pub async fn run(arguments: &[String]) -> Result<()> {
             }
         }
     }
-    // Only now: what was measured is printed whether it is good or not.
+    // Fail only at the end, so that all results are printed.
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
     Ok(())
 }
 
-/// What falls short of the goals.
+/// Runs `python/cameras.py`, prints the results, and returns the missed goals.
 async fn many_cameras(python: &Python, folder: &Path) -> Result<Vec<String>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/python/cameras.py");
     let said = python.run("python", &[&script.display().to_string()], folder).await?;
@@ -135,14 +135,14 @@ async fn many_cameras(python: &Python, folder: &Path) -> Result<Vec<String>> {
                 .beside(&other.way, other.oldest_ms)
                 .print();
             if other.way == "OpenCV" && ours.cpu_percent >= other.cpu_percent || ours.oldest_ms > NEW {
-                missed.push(format!("{ours:?} beside {other:?}"));
+                missed.push(format!("{ours:?} compared with {other:?}"));
             }
         }
     }
     Ok(missed)
 }
 
-/// The reader in Rust.
+/// The Rust reader.
 async fn read(url: &str, first: usize, count: usize) -> Result<()> {
     let mut frames = Stream::open(StreamConfig::new("cam1", "rust", url, "bench")).await?;
     let (mut seen, mut bytes, mut times, mut begun) = (0, 0, 0, None);
@@ -166,7 +166,7 @@ async fn read(url: &str, first: usize, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// CPU time of all threads of this process, from Linux' schedstat, in nanoseconds.
+/// Returns the CPU time of all threads in this process, from Linux's schedstat.
 fn cpu() -> Result<Duration> {
     let mut nanos = 0;
     for thread in std::fs::read_dir("/proc/self/task")? {
@@ -176,13 +176,13 @@ fn cpu() -> Result<Duration> {
     Ok(Duration::from_nanos(nanos))
 }
 
-/// An RTSP server with one H.264 stream under every name; serves until the process ends.
+/// Starts an RTSP server that serves the same H.264 stream at every path until the process exits.
 fn camera(rate: Option<f64>) -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            // Ends when the reader goes.
+            // The thread ends when the reader disconnects.
             std::thread::spawn(move || serve(client, rate));
         }
     });

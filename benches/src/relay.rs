@@ -1,10 +1,11 @@
-//! What `mtxfleet relay` costs with 50 streams of 2 Mbit/s and one reader each, beside MediaMTX that pulls the same streams
-//! from the same cameras and serves them to one reader each, in the same run. Then the same streams on a small fleet: what a
-//! distribution node costs whose agent relays them to its MediaMTX, beside one that redirects it.
+//! Measures the cost of `mtxfleet relay` with 50 streams of 2 Mbit/s and one reader each. The baseline is a MediaMTX
+//! that pulls and serves the same streams. A second test compares a distribution node that relays streams to its
+//! MediaMTX with one that redirects.
 //!
-//! The relay is set up as its guide says, with an agent, so that it is ready to fill gaps from recordings.
+//! The relay is set up as in its guide, with an agent, so that it can fill gaps from recordings.
 //!
-//! Needs MediaMTX itself: the stand-in is no peer. `MTXFLEET_BENCH_SECONDS` sets how long is measured (60).
+//! Requires the real MediaMTX, because the mock server is not a meaningful baseline. `MTXFLEET_BENCH_SECONDS` sets the
+//! measurement time (default 60).
 
 pub mod cameras;
 pub mod readers;
@@ -30,13 +31,14 @@ use tokio::net::TcpListener;
 
 const STREAMS: usize = 50;
 
-/// Of all streams. 2 MiB for each are 8 s of the cameras here: frames since the last keyframe, and what goes through.
+/// The memory limit for all streams. 2 MiB per stream is 8 s of video, which covers the frames since the last keyframe
+/// and those in transit.
 const MOST_MIB: f64 = 2.0 * STREAMS as f64;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
     let seconds = match std::env::var("MTXFLEET_BENCH_SECONDS") {
-        Ok(text) => text.parse().context("MTXFLEET_BENCH_SECONDS is no number")?,
+        Ok(text) => text.parse().context("MTXFLEET_BENCH_SECONDS is not a number")?,
         Err(_) => 60,
     };
     let measure_for = Duration::from_secs(seconds);
@@ -53,12 +55,12 @@ pub async fn run() -> Result<()> {
     let mut missed = Vec::new();
     missed.extend(beside_mediamtx(&server, at, measure_for).await?);
     missed.extend(as_a_source(&server, at, measure_for).await?);
-    // Only now: what was measured is printed whether it is good or not.
+    // Fail only at the end, so that all results are printed.
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
     Ok(())
 }
 
-/// Nodes of a fleet: `dist-1` redirects, `dist-2` relays. Gives what was not reached.
+/// Compares `dist-1`, which redirects, with `dist-2`, which relays. Returns the missed goal, if any.
 async fn as_a_source(server: &ServerBinary, cameras: SocketAddr, measure_for: Duration) -> Result<Option<String>> {
     let settings = Settings { relaying: vec!["dist-2"], ..Settings::default() };
     let builder = Lab::builder().ingestion(1).distribution(2).redis(None).settings(settings).server(server.clone());
@@ -96,14 +98,14 @@ async fn as_a_source(server: &ServerBinary, cameras: SocketAddr, measure_for: Du
     Ok(memory(format!("memory (RSS) of the agent of {with}"), relay.1, peer, agent.1))
 }
 
-/// Prints it; gives it when it is too much.
+/// Prints a memory result, and returns a message if it exceeds the limit.
 fn memory(of: String, mib: f64, peer: &str, of_peer: f64) -> Option<String> {
     let missed = (mib > MOST_MIB).then(|| format!("{of}: {mib:.0} MiB"));
     Figure::new(of, mib, "MiB", format!("at most {MOST_MIB}")).beside(peer, of_peer).print();
     missed
 }
 
-/// Gives what was not reached.
+/// Compares the standalone relay with MediaMTX, and returns the missed goals.
 async fn beside_mediamtx(server: &ServerBinary, cameras: SocketAddr, measure_for: Duration) -> Result<Vec<String>> {
     let folder = tempfile::tempdir()?;
     let mut loopback = Loopback::next();
@@ -142,13 +144,13 @@ async fn listening(at: SocketAddr) -> Result<()> {
     .await
 }
 
-/// Percent of a core, and the most memory in MiB, of each process.
+/// Returns the CPU use (percent of a core) and peak memory (MiB) of each process.
 async fn measure<const N: usize>(
     of: [&Process; N],
     readers: &[Readers],
     measure_for: Duration,
 ) -> Result<[(f64, f64); N]> {
-    // What is done once, at the opening, is over.
+    // Wait for one-off startup work to finish.
     tokio::time::sleep(Duration::from_secs(3)).await;
     eprintln!("measuring for {} s ...", measure_for.as_secs());
     let before: Vec<Vec<u64>> = readers.iter().map(Readers::bytes).collect();

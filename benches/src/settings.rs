@@ -1,5 +1,6 @@
-//! How soon a change of the fleet's settings, with 500 cameras and 200 users in them, is in force on 30 nodes, and what gossip sends at rest
-//! with these and without. Agents are real and speak TLS; their servers are stand-ins, and the cameras do not answer.
+//! Measures how quickly a change of fleet settings with 500 cameras and 200 users takes effect on 30 nodes. It also
+//! compares idle gossip traffic with and without those settings. The agents are real and use TLS, the servers are
+//! mocks, and the cameras are unreachable.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -54,7 +55,7 @@ pub async fn run() -> Result<()> {
     Ok(())
 }
 
-/// In kB a second, of the mean node.
+/// Returns the mean idle gossip traffic per node, in kB/s.
 async fn sent_at_rest(lab: &Lab) -> Result<f64> {
     let sent = async || -> Result<f64> {
         let mut all = 0.0;
@@ -62,7 +63,7 @@ async fn sent_at_rest(lab: &Lab) -> Result<f64> {
             let page = client().get(node.agent.url() + "/metrics").send().await?.text().await?;
             let line =
                 page.lines().find(|line| line.starts_with("mtxfleet_gossip_bytes_total") && line.contains("\"out\""));
-            all += line.and_then(|line| line.rsplit(' ').next()).context("no such figure")?.parse::<f64>()?;
+            all += line.and_then(|line| line.rsplit(' ').next()).context("the gossip metric is missing")?.parse::<f64>()?;
         }
         Ok(all)
     };

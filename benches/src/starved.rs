@@ -1,6 +1,8 @@
-//! The agents of [`crate::detection`] on a machine that is starved on purpose: a crash is noticed, and nobody who lives is taken for dead.
+//! Runs the agents of [`crate::detection`] on a deliberately overloaded machine. Crashes must still be detected, and no
+//! live node may be declared dead.
 //!
-//! `MTXFLEET_BENCH_CRASHES` sets how many SIGKILLs, and how many stalls (5), `MTXFLEET_BENCH_NODES` how many agents (30).
+//! `MTXFLEET_BENCH_CRASHES` sets the number of SIGKILLs and of stalls (default 5). `MTXFLEET_BENCH_NODES` sets the
+//! number of agents (30).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +30,7 @@ pub fn run() -> Result<()> {
     Ok(())
 }
 
-/// Threads that want all of the processor, until dropped.
+/// Threads that keep every core busy until this value is dropped.
 struct Busy(Arc<AtomicBool>);
 
 impl Busy {

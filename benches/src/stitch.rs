@@ -1,12 +1,11 @@
-//! Packets per second and core through the stitch, beside plain forwarding, in interleaved runs.
+//! Measures the stitch's throughput in packets per CPU second. The baseline is plain forwarding, in alternating runs.
 //!
-//! Both sides do what a client that hands RTP on does: take one interleaved frame after the other from the bytes of an
-//! RTSP connection (RFC 2326 section 10.12), read the RTP header (RFC 3550 section 5.1), and pass the packet to a
-//! consumer, which writes it to an outgoing buffer with its four-byte frame header, as to a downstream connection. In
-//! between, plain forwarding has a queue, and the stitch has itself with one leg open. A second pair leaves out the
-//! outgoing buffer: the consumer only reads the packet's header.
+//! Both sides parse interleaved RTSP frames (RFC 2326 section 10.12) and RTP headers (RFC 3550 section 5.1), and pass
+//! each packet to a consumer that writes it to an output buffer. In between, the baseline has a queue and the other
+//! side has a stitch with one leg. A second test omits the output buffer.
 //!
-//! The stream is like a camera's: H.264, 25 fps, 18 packets of 1,200 bytes a picture (4.3 Mbit/s), a keyframe every 50.
+//! The stream resembles a camera's: H.264 at 25 fps, 18 packets of 1,200 bytes per frame (4.3 Mbit/s), and a keyframe
+//! every 50 frames.
 
 use std::collections::VecDeque;
 use std::hint::black_box;
@@ -20,10 +19,10 @@ use mtxfleet_stitch::{Codec, Output, RtpPacket, Stitch, StitchConfig, TrackConfi
 const PAYLOAD: usize = 1_200;
 const PACKETS_PER_PICTURE: usize = 18;
 const PICTURES: usize = 2_000;
-/// Runs of each side, taking turns.
+/// The number of alternating runs of each side.
 const PAIRS: usize = 101;
-/// Of plain forwarding. The same code has 0.94 on one processor, and 0.76 to 0.89 on another that it shares; with a hash of each frame,
-/// 0.55 there.
+/// The minimum throughput relative to plain forwarding. The same code reaches 0.94 on one processor and 0.76 to 0.89 on
+/// a shared one, where hashing every frame would give 0.55.
 const AT_LEAST: f64 = 0.7;
 
 pub fn run() -> Result<()> {
@@ -36,7 +35,7 @@ pub fn run() -> Result<()> {
     ] {
         let (mut ours, mut theirs, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
         for pair in 0..PAIRS {
-            // Whoever goes second finds warmer caches: take turns.
+            // Alternate the order, because the second run has warmer caches.
             let (stitched, forwarded) = if pair % 2 == 0 {
                 let stitched = stitch(&wire, outgoing);
                 (stitched, forward(&wire, outgoing))
@@ -64,7 +63,7 @@ pub fn run() -> Result<()> {
             reached = false;
         }
     }
-    ensure!(reached, "dearer than it may be");
+    ensure!(reached, "the stitch is slower than allowed");
     Ok(())
 }
 
@@ -73,7 +72,7 @@ fn median(values: &mut [f64]) -> f64 {
     values[values.len() / 2]
 }
 
-/// What comes over the connection, one buffer a picture.
+/// Generates the bytes of an RTSP connection, one buffer per frame.
 fn camera() -> Vec<Bytes> {
     let mut sequence = 65_000_u16;
     (0..PICTURES)
@@ -99,7 +98,7 @@ fn camera() -> Vec<Bytes> {
         .collect()
 }
 
-/// The next interleaved frame's RTP packet; the payload stays in the connection's buffer.
+/// Parses the next interleaved RTP packet without copying its payload.
 #[inline]
 fn next_packet(wire: &mut Bytes) -> Option<RtpPacket> {
     let header = wire.first_chunk::<4>()?;
@@ -122,7 +121,7 @@ fn next_packet(wire: &mut Bytes) -> Option<RtpPacket> {
     })
 }
 
-/// The downstream connection.
+/// Simulates the downstream connection.
 struct Consumer {
     out: Option<BytesMut>,
     seen: u64,
@@ -150,7 +149,7 @@ impl Consumer {
     }
 }
 
-/// A copy of what a read from the socket leaves in a fresh buffer.
+/// Simulates a socket read by copying a frame into a new buffer.
 fn read(picture: &Bytes) -> Bytes {
     Bytes::copy_from_slice(picture)
 }
@@ -194,7 +193,7 @@ fn stitch(wire: &[Bytes], outgoing: bool) -> Duration {
         }
     }
     let took = cpu_time() - started;
-    assert_eq!(units, wire.len(), "every picture comes out");
+    assert_eq!(units, wire.len(), "every frame is emitted");
     black_box(consumer.seen);
     took
 }

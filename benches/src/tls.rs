@@ -1,7 +1,8 @@
-//! What `cluster.tls` costs: two fleets side by side, each with 20 cameras that publish through its balancer and are watched through it.
-//! So each stream goes through TLS three times: to its ingestion node, to a distribution node, and back to the balancer.
+//! Measures the CPU cost of `cluster.tls` by running two fleets concurrently, one with TLS and one without. In each, 20
+//! cameras publish and are watched through the balancer. Each stream therefore crosses TLS three times: to its
+//! ingestion node, to a distribution node, and back to the balancer.
 //!
-//! Needs MediaMTX itself. `MTXFLEET_BENCH_SECONDS` sets how long they are measured (20).
+//! Requires the real MediaMTX. `MTXFLEET_BENCH_SECONDS` sets the measurement time (default 20).
 
 use std::time::{Duration, Instant};
 
@@ -45,7 +46,7 @@ pub async fn run() -> Result<()> {
     let (after, took) = (spent()?, began.elapsed().as_secs_f64());
     let got: Vec<u64> = watching.iter().zip(had).map(|(viewer, had)| viewer.bytes() - had).collect();
     let most = got.iter().max().copied().unwrap_or_default();
-    ensure!(got.iter().all(|got| *got > most / 10 * 9), "the work was not done: {got:?}");
+    ensure!(got.iter().all(|got| *got > most / 10 * 9), "some viewers received too little data: {got:?}");
     let percent = |at: usize| (after[at] - before[at]) / took * 100.0;
     for (at, part) in PARTS.into_iter().enumerate() {
         let what = format!("CPU of {part} with TLS between machines, {CAMERAS} cameras of 2 Mbit/s");

@@ -1,7 +1,9 @@
-//! What `mtxfleet balancer` costs, which reads each camera once for all viewers of RTSP, beside HAProxy, which reads it once for each: at
-//! the same nodes, in the same run. Then it is upgraded under 100 cameras and 500 viewers.
+//! Measures the cost of `mtxfleet balancer`, which reads each camera once for all RTSP viewers. The baseline is
+//! HAProxy, which reads it once per viewer from the same nodes. Finally, the balancer is upgraded under a load of 100
+//! cameras and 500 viewers.
 //!
-//! Needs MediaMTX itself: the stand-in is no peer. `MTXFLEET_BENCH_SECONDS` sets how long each is measured (20).
+//! Requires the real MediaMTX, because the mock server is not representative. `MTXFLEET_BENCH_SECONDS` sets the
+//! duration of each measurement (default 20).
 
 mod bare;
 
@@ -22,15 +24,15 @@ use mtxfleet_wire::NodeId;
 use crate::figure::{Figure, cpu_seconds, number, resident_kib};
 use crate::relay::readers::{Door, Watching};
 
-/// Viewers of a camera, and what may be spent for them, of what HAProxy spends.
+/// Pairs of viewers per camera and the CPU goal as a multiple of HAProxy's.
 const VIEWERS: [(usize, f64); 3] = [(1, 1.2), (10, 0.5), (30, 0.3)];
 
 const PEER: &str = "HAProxy, same run";
 
-/// What is done once, at the opening, is over by then.
+/// The time allowed for one-off startup work before measuring.
 pub const SETTLED: Duration = Duration::from_secs(3);
 
-/// Both balancers, the project's own first.
+/// The two balancers: `mtxfleet balancer` first, then HAProxy.
 struct Pair {
     balancers: [FleetBalancer; 2],
     pids: [u32; 2],
@@ -65,7 +67,7 @@ pub async fn cameras(at: SocketAddr, prefix: &str, count: usize, habit: Habit) -
     try_join_all((0..count).map(async |number| OddCamera::start(at, &format!("{prefix}{number}"), habit).await)).await
 }
 
-/// So many of each of those cameras.
+/// Starts `each` viewers for each of `cameras` cameras.
 pub async fn viewers(at: SocketAddr, prefix: &str, cameras: usize, each: usize) -> Result<Vec<Watching>> {
     let (mut all, door) = (Vec::new(), Door::default());
     for _ in 0..each {
@@ -79,7 +81,8 @@ pub async fn viewers(at: SocketAddr, prefix: &str, cameras: usize, each: usize) 
 }
 
 impl Pair {
-    /// Percent of a core and MiB of each, while these viewers all get as much as the others.
+    /// Returns each balancer's CPU use (percent of a core) and memory (MiB). Fails unless all viewers receive a similar
+    /// amount of data.
     async fn cost(&self, viewers: &[Watching]) -> Result<[[f64; 2]; 2]> {
         tokio::time::sleep(SETTLED).await;
         let (before, began) = (viewers.iter().map(Watching::bytes).collect::<Vec<_>>(), Instant::now());
@@ -91,11 +94,11 @@ impl Pair {
         };
         let got: Vec<u64> = viewers.iter().zip(before).map(|(viewer, before)| viewer.bytes() - before).collect();
         let most = got.iter().max().copied().unwrap_or_default();
-        ensure!(got.iter().all(|got| *got > most / 10 * 9), "the work was not done: {got:?}");
+        ensure!(got.iter().all(|got| *got > most / 10 * 9), "some viewers received too little data: {got:?}");
         Ok([cost(0)?, cost(1)?])
     }
 
-    /// Gives the peer's CPU.
+    /// Prints the costs and returns HAProxy's CPU use.
     async fn print(&self, viewers: &[Watching], of: &str, goal: f64) -> Result<f64> {
         let [[cpu, mib], [peers_cpu, peers_mib]] = self.cost(viewers).await?;
         let goal = format!("{goal} of the peer's");
@@ -130,7 +133,8 @@ async fn watched(pair: &Pair, node: SocketAddr) -> Result<()> {
     Ok(())
 }
 
-/// Until viewers have a keyframe, at the balancer and at its node. They come at the same moments, spread over one group of pictures.
+/// Measures the time to a viewer's first keyframe, through the balancer and directly at its node. Viewers arrive in
+/// pairs, spread over one keyframe interval.
 async fn first_pictures(at: [SocketAddr; 2], node: SocketAddr) -> Result<()> {
     const CAMERAS: usize = 10;
     let _cameras = cameras(node, "new", 2 * CAMERAS, Habit::None).await?;
@@ -155,7 +159,7 @@ async fn first_pictures(at: [SocketAddr; 2], node: SocketAddr) -> Result<()> {
     Ok(())
 }
 
-/// In seconds.
+/// Returns the median in seconds.
 fn median(times: impl Iterator<Item = Duration>) -> f64 {
     let mut times: Vec<_> = times.collect();
     times.sort();
@@ -164,12 +168,12 @@ fn median(times: impl Iterator<Item = Duration>) -> f64 {
 
 async fn published(pair: &Pair) -> Result<()> {
     const CAMERAS: usize = 20;
-    // The streams that were watched are closed by then.
+    // Wait until the streams of the previous tests have been closed.
     tokio::time::sleep(Duration::from_secs(10)).await;
     let own = cameras(pair.balancers[0].ingest, "held", CAMERAS, Habit::LargePictures).await?;
     let peers = cameras(pair.balancers[1].ingest, "passed", CAMERAS, Habit::LargePictures).await?;
     pair.print(&[], &format!("{CAMERAS} cameras of 2 Mbit/s that publish"), 1.5).await?;
-    ensure!(own.iter().chain(&peers).all(|camera| camera.times_cut_off() == 0), "a camera was cut off");
+    ensure!(own.iter().chain(&peers).all(|camera| camera.times_cut_off() == 0), "a camera was disconnected");
     Ok(())
 }
 

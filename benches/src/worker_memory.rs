@@ -1,8 +1,9 @@
-//! Memory of a worker that reads many streams, while a distribution node crashes and recordings fill the gap: beside what it takes
-//! at rest. Once it throws frames away as they come; once it works on each, and is hardly faster than its cameras, so that much waits.
+//! Measures the memory of a worker with many streams while a distribution node crashes and recordings fill the gap. The
+//! baseline is the same worker at rest. In one run the worker discards frames immediately. In the other it is barely
+//! faster than its cameras, so frames queue up.
 //!
-//! `MTXFLEET_BENCH_STREAMS` sets how many streams it reads (50), `MTXFLEET_BENCH_MEMORY_CRASHES` how many crashes it meets each time
-//! (3), `MTXFLEET_BENCH_WORK_MS` how long it works on a frame (36: the next comes 40 ms later).
+//! `MTXFLEET_BENCH_STREAMS` sets the number of streams (default 50), and `MTXFLEET_BENCH_MEMORY_CRASHES` the crashes
+//! per run (3). `MTXFLEET_BENCH_WORK_MS` sets the processing time per frame (36, against a frame interval of 40 ms).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,7 +43,7 @@ pub async fn run(arguments: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// What is not as it should be.
+/// Runs one measurement and returns the missed goal, if any.
 async fn measure(streams: usize, crashes: usize, work_ms: usize) -> Result<Option<String>> {
     let mut lab = Lab::builder().distribution(2).start().await?;
     let ingestion = lab.of_role(Role::Ingestion).next().context("there is one")?;
@@ -58,7 +59,7 @@ async fn measure(streams: usize, crashes: usize, work_ms: usize) -> Result<Optio
         .args([streams.to_string(), work_ms.to_string()])
         .args(lab.nodes.iter().map(|node| node.agent.url()))
         .start(&lab.logs())?;
-    // What it took at most since it was asked last.
+    // Track the peak memory since the last reading.
     let (most, pid) = (Arc::new(AtomicU64::new(0)), worker.pid());
     let noted = Arc::clone(&most);
     let watching = tokio::spawn(async move {
@@ -76,7 +77,7 @@ async fn measure(streams: usize, crashes: usize, work_ms: usize) -> Result<Optio
     for number in 1..=crashes {
         let (busiest, legs) = lab.legs().await?.swap_remove(0);
         eprintln!("crash {number} of {crashes}, {busiest}: {legs} legs");
-        // With its recordings read to their ends.
+        // Allow time for the replays to finish.
         let replayed = async || {
             tokio::time::sleep(AT_REST).await;
             Ok(())
@@ -104,7 +105,7 @@ async fn all_read(lab: &Lab, streams: usize) -> Result<()> {
     .await
 }
 
-/// The worker: takes frames, works on each for a while, and throws them away.
+/// The worker process. It spends `takes` on each frame and then discards the frame.
 async fn work(url: &str, token: &str, redis: &str, count: usize, takes: Duration, agents: &[String]) -> Result<()> {
     let mut reading = JoinSet::new();
     for number in 0..count {

@@ -1,8 +1,9 @@
-//! What passes between the zones of a cloud, where it is paid for: 500 cameras of 4 Mbit/s and 2,000 readers by Zipf's law in three
-//! zones, behind one HAProxy in each. Beside it the same fleet without zones: its load balancer takes any HAProxy, which takes any node.
+//! Measures billable traffic between cloud zones, with 500 cameras of 4 Mbit/s and 2,000 readers (by Zipf's law) in
+//! three zones. Each zone has one HAProxy. The baseline is the same fleet without zone awareness, where a reader can
+//! reach any HAProxy and any node.
 //!
-//! Nodes only note what they are asked for; their agent-checks are the agents' own. The least that is possible is each stream once in
-//! each zone where somebody reads it.
+//! The nodes are mocks that only record requests, but the agent-checks are real. The minimum possible is one copy of
+//! each stream per zone that has readers for it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ const CAMERAS: usize = 500;
 const MBIT: f64 = 4.0;
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Mbit/s between zones.
+/// The traffic between zones in Mbit/s: the actual amount and the minimum possible.
 struct Paid {
     passes: f64,
     least: f64,
@@ -48,11 +49,11 @@ pub async fn run() -> Result<()> {
     Figure::new(format!("the same over the least possible: {what}"), over, "times", "1.3")
         .beside("without zones", anywhere.passes / anywhere.least)
         .print();
-    ensure!(over <= 1.3, "{over:.2} times the least passes between zones");
+    ensure!(over <= 1.3, "cross-zone traffic is {over:.2} times the minimum");
     Ok(())
 }
 
-/// Where something comes in, the same in each run.
+/// Assigns an item to a zone by hash, so that runs are repeatable.
 fn zone_of(what: &str, number: usize) -> usize {
     fnv1a(format!("{what}/{number}").as_bytes()) as usize % ZONES.len()
 }
@@ -97,10 +98,10 @@ async fn measure(by_zone: bool) -> Result<Paid> {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, all_heard).await.context("HAProxy has not heard all nodes")?;
+        tokio::time::timeout(PATIENCE, all_heard).await.context("HAProxy has not received the state of all nodes")?;
     }
 
-    // Cameras come straight to nodes: to those of their zone, or to any.
+    // Cameras connect directly to a node in their own zone or, without zone awareness, in any zone.
     let ingested: Vec<usize> =
         (0..CAMERAS).map(|camera| zone_of(if by_zone { "camera" } else { "node" }, camera)).collect();
     let mut passes = (0..CAMERAS).filter(|camera| ingested[*camera] != zone_of("camera", *camera)).count();
@@ -131,7 +132,7 @@ fn count(asked: &Asked) -> usize {
     asked.lock().expect("no panic").len()
 }
 
-/// Each node is up, with the weight that it has for a balancer of this zone.
+/// Returns whether HAProxy shows every node as up, with the weight expected for a balancer in `zone`.
 async fn has_heard(statistics: &Statistics, zone: usize, by_zone: bool) -> bool {
     let Ok(servers) = statistics.servers().await else { return false };
     (0..NODES).all(|node| {

@@ -1,8 +1,9 @@
-//! The one way to a cloud's machines: every call that lists, launches or ends any goes through here, whoever wants it made. What
-//! a node answers its own group's hook changes no group, needs nobody's leave, and stands in [`lifecycle`](crate::lifecycle).
+//! Tracks every in-flight cloud call that lists, launches or terminates instances. Responses to lifecycle hooks do not
+//! change a group and need no authorization, so [`lifecycle`](crate::lifecycle) handles them separately.
 //!
-//! Four ask, each with a permission of its own ([`Asker`]). A call is answered once: by the cloud, or as timed out when it
-//! says nothing. What comes later than that, or after whoever asked has begun anew, reaches nobody.
+//! There are four kinds of [`Caller`], each with its own authorization rule. Each call completes exactly once, with
+//! either the cloud's response or a timeout. A response is dropped if it arrives after the timeout or after its caller
+//! has been reset.
 
 use std::time::Duration;
 
@@ -10,20 +11,23 @@ use mtxfleet_wire::{Mono, Role};
 
 use crate::cloud::{CloudAsk, CloudCall};
 
-/// After the last sign of a call, which is beyond the usual limit of one; then its answer is not waited for.
+/// A call is abandoned if it shows no progress for this long. This is longer than the normal limit for one call,
+/// `CALL_TIMEOUT`.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// Who asks, and what allows it.
+/// The component that makes a cloud call. It determines how the call is authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Asker {
-    /// An orchestrator lists its group and lets it grow: while its lease outlasts the call, and once the registry has said
-    /// that its term is the latest. Without Redis, the one node that may.
+    /// An orchestrator lists or grows its group. Its lease must outlast the call, and the registry must have confirmed
+    /// that its term is the latest. Without Redis, only the grow-only node may make this call.
     Growing,
-    /// An orchestrator ends a machine that another is to take the place of: on the same terms, and never without Redis.
+    /// An orchestrator terminates an instance in order to replace it. The rules of `ScaleUp` apply, but Redis is always
+    /// required.
     Replacing,
-    /// A drained node ends its own instance: it needs nobody's leave, and no Redis.
+    /// A drained node terminates its own instance. This needs neither a lease nor Redis.
     OwnEnd,
-    /// Whoever sees to the machines of a role that has no node left: within the lease of that role, while its term is the latest.
+    /// A node manages the instances of the other role, which has no nodes left. It must hold that role's lease with the
+    /// latest term.
     OtherRole,
 }
 
@@ -38,54 +42,54 @@ struct Call {
     number: u64,
     by: Asker,
     call: CloudCall,
-    /// When it was made, or was last said to go on.
+    /// When the call was made or last reported progress.
     alive: Mono,
 }
 
 impl Calls {
-    /// Of a call, or of a question that comes before one.
+    /// Returns a new request number, for a cloud call or for the term check that precedes one.
     pub(crate) fn number(&mut self) -> u64 {
         self.numbers += 1;
         self.numbers
     }
 
-    /// `until`: the end of the lease that allows it; `None` for what needs none.
+    /// Registers a new call. `until` is the expiry of the lease that authorizes it, or `None` if it needs no lease.
     pub fn make(&mut self, now: Mono, by: Asker, role: Role, call: CloudCall, until: Option<Mono>) -> CloudAsk {
         let number = self.number();
         self.under_way.push(Call { number, by, call: call.clone(), alive: now });
         CloudAsk { number, role, call, not_after: until }
     }
 
-    /// Whether the group is being listed for this one.
+    /// Whether this caller has a request to list the group in flight.
     pub fn lists(&self, by: Asker) -> bool {
         self.under_way.iter().any(|call| call.by == by && call.call == CloudCall::Describe)
     }
 
-    /// Whether something is being done for this one.
+    /// Whether this caller has a request that changes the group in flight.
     pub fn acts(&self, by: Asker) -> bool {
         self.under_way.iter().any(|call| call.by == by && call.call != CloudCall::Describe)
     }
 
-    /// A provider's own tools take their time.
+    /// Restarts the timeout of a call that is still running. A cloud provider's command-line tools can be slow.
     pub fn goes_on(&mut self, now: Mono, number: u64) {
         let call = self.under_way.iter_mut().find(|call| call.number == number);
         call.into_iter().for_each(|call| call.alive = now);
     }
 
-    /// Whose call it was that the cloud has answered; `None`: nobody's any more.
+    /// Completes a call and returns its caller, or `None` if the call has timed out or been forgotten.
     pub fn answered(&mut self, number: u64) -> Option<(Asker, CloudCall)> {
         let at = self.under_way.iter().position(|call| call.number == number)?;
         let Call { by, call, .. } = self.under_way.remove(at);
         Some((by, call))
     }
 
-    /// A call whose answer is not waited for any more. To be taken until there is none.
+    /// Removes and returns one call that has timed out. Call this repeatedly until it returns `None`.
     pub fn overdue(&mut self, now: Mono) -> Option<(Asker, CloudCall)> {
         let late = self.under_way.iter().find(|call| now.since(call.alive) > ANSWER_WITHIN)?.number;
         self.answered(late)
     }
 
-    /// Who asked has begun anew.
+    /// Drops all in-flight calls of a caller that has been reset.
     pub fn forget(&mut self, by: Asker) {
         self.under_way.retain(|call| call.by != by);
     }
@@ -104,7 +108,7 @@ mod tests {
         assert!(calls.lists(Asker::Growing) && !calls.acts(Asker::Growing) && !calls.lists(Asker::OwnEnd));
         assert_eq!(calls.overdue(at(5)), None);
         assert_eq!(calls.overdue(at(6)), Some((Asker::Growing, CloudCall::Describe)));
-        assert_eq!((calls.overdue(at(6)), calls.answered(first)), (None, None), "too late");
+        assert_eq!((calls.overdue(at(6)), calls.answered(first)), (None, None), "the call has already timed out");
         assert_eq!(calls.answered(second), Some((Asker::OtherRole, CloudCall::Describe)));
         assert_eq!(calls.answered(second), None);
         calls.forget(Asker::Growing);

@@ -1,70 +1,70 @@
-//! What an orchestrator asks of a cloud, and what a cloud answers: the terms that all clouds share.
+//! The provider-independent requests and responses that orchestrators exchange with a cloud driver.
 //!
-//! A cloud keeps one *group* of instances for each role, as an autoscaling group does: told how many there are to be, it
-//! starts what is missing. It never picks which one goes: every instance is protected from its scale-in from birth, and
-//! a drained one ends itself.
+//! The cloud keeps one *group* of instances for each role, like an autoscaling group. Given a desired count, the group
+//! launches the missing instances. It never chooses which instance to remove: every instance is protected from scale-in
+//! from launch, and a drained node terminates its own instance.
 
 use std::time::Duration;
 
 use mtxfleet_wire::{InstanceId, Mono, NodeId, Role};
 use serde::{Deserialize, Serialize};
 
-/// No call lasts longer, and none is repeated inside; whoever asks may ask again.
+/// The time limit for one cloud call. Drivers do not retry, but the caller may.
 pub const CALL_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum InstanceState {
-    /// Asked for, and not running yet.
+    /// The instance has been requested but is not running yet.
     Launching,
-    /// It runs, as the cloud sees it; what its node says is told by gossip.
+    /// The cloud reports that the instance is running. The state of its node is known only from gossip.
     InService,
-    /// On its way out: the group does not count it any more.
+    /// The instance is terminating and no longer counts towards the group's size.
     Ending,
 }
 
-/// One machine of a group.
+/// One machine in a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
     pub id: InstanceId,
     pub state: InstanceState,
-    /// Since it was launched; `None` when the cloud does not say.
+    /// The time since launch, or `None` if the cloud does not report it.
     #[serde(default, with = "seconds", rename = "age_seconds")]
     pub age: Option<Duration>,
-    /// Its node, where the cloud knows it; its agent says by gossip which instance it is in any case.
+    /// The instance's node, if the cloud knows it. The agent also gossips its instance ID.
     #[serde(default)]
     pub node: Option<NodeId>,
-    /// Availability zone, empty when unknown.
+    /// The availability zone, or an empty string if it is unknown.
     #[serde(default)]
     pub zone: String,
-    /// An operator, or the cloud, wants it kept: it cannot be ended.
+    /// Whether an operator or the cloud protects the instance from termination.
     #[serde(default)]
     pub protected: bool,
 }
 
 impl Instance {
-    /// Whether the group counts it among the desired ones.
+    /// Whether the instance counts towards the group's desired size.
     pub fn counts(&self) -> bool {
         self.state != InstanceState::Ending
     }
 }
 
-/// A *complete* listing of one role's group. A cloud that can give a part only gives an error instead.
+/// A *complete* listing of one role's group. A driver that can list only part of the group must return an error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     pub role: Role,
-    /// How many instances it keeps; those that end are not among them.
+    /// The desired number of instances, excluding those that are terminating.
     pub desired: u32,
     pub min: u32,
     pub max: u32,
     pub instances: Vec<Instance>,
-    /// Why it would refuse to end an instance now (a suspended process); `None` when it would not.
+    /// The reason why the group would currently refuse to terminate any instance, such as a suspended process.
     #[serde(default)]
     pub keeps: Option<String>,
 }
 
 impl Group {
-    /// Instances that count among the desired ones.
+    /// Returns the instances that count towards the desired size.
     pub fn present(&self) -> impl Iterator<Item = &Instance> {
         self.instances.iter().filter(|instance| instance.counts())
     }
@@ -77,23 +77,24 @@ impl Group {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "action")]
 pub enum CloudCall {
-    /// Answered by [`CloudAnswer::Group`].
+    /// Lists the group. The response is [`CloudResponse::Group`].
     Describe,
-    /// How many there are to be: a number to reach, never one to add.
+    /// Sets the group's desired size. The value is absolute, not an increment.
     SetDesired { desired: u32 },
-    /// With `decrement` the group keeps one less and refuses at its minimum; without, it starts another in its place.
-    /// Ending one that already ends or is gone is done, and changes nothing.
+    /// Terminates an instance. With `decrement`, the group shrinks by one, and refuses if it is at its minimum. Without
+    /// it, the group launches a replacement. Terminating an instance that is already terminating or gone succeeds and
+    /// changes nothing.
     End { instance: InstanceId, decrement: bool },
 }
 
-/// A call on its way, with what ties its answer to it.
+/// A cloud call, with the number that matches it to its response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CloudAsk {
     pub number: u64,
     pub role: Role,
     pub call: CloudCall,
-    /// The call must have ended by then, since the lease that allows it may have: one that could last longer is not
-    /// begun. `None` for what needs no lease.
+    /// The expiry of the lease that authorizes the call, or `None` if it needs no lease. The driver does not start a
+    /// call that could run past this time.
     pub not_after: Option<Mono>,
 }
 
@@ -103,28 +104,30 @@ pub enum CloudAnswer {
     Done,
 }
 
-/// Whether the call was carried out is unknown after [`CloudError::Failed`] and [`CloudError::TimedOut`].
+/// A failed cloud call. After [`CloudError::Failed`] or [`CloudError::TimedOut`], the call may or may not have taken
+/// effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CloudError {
-    /// It heard, and will not: at its minimum, a suspended process, a protected instance.
-    #[error("the cloud refuses: {0}")]
+    /// The cloud rejected the call, for example because the group is at its minimum, a process is suspended, or the
+    /// instance is protected.
+    #[error("the cloud rejected the request: {0}")]
     Refused(String),
-    /// Too many calls; nothing was done.
-    #[error("the cloud asks for fewer calls: {0}")]
+    /// The call exceeded the cloud's rate limit and had no effect.
+    #[error("the cloud throttled the request: {0}")]
     Throttled(String),
-    /// A listing of which a part is missing, which is as good as none.
-    #[error("the cloud's listing is not complete: {0}")]
+    /// Part of the listing is missing, so it cannot be used.
+    #[error("the cloud's instance listing is incomplete: {0}")]
     Incomplete(String),
-    #[error("the cloud failed: {0}")]
+    #[error("the cloud request failed: {0}")]
     Failed(String),
-    #[error("the cloud did not answer within {} s", CALL_WITHIN.as_secs())]
+    #[error("the cloud did not respond within {} s", CALL_WITHIN.as_secs())]
     TimedOut,
-    /// The lease might have ended before the call; it was not begun.
-    #[error("the lease would not have outlasted the call, which was not made")]
+    /// The call was not started, because the lease could have expired before the call finished.
+    #[error("the cloud request was skipped because the lease could have expired during it")]
     TooLate,
 }
 
-/// Seconds with a fraction, as other programs write them.
+/// Serializes a duration as fractional seconds, the format that external cloud drivers use.
 mod seconds {
     use std::time::Duration;
 
@@ -137,7 +140,7 @@ mod seconds {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Duration>, D::Error> {
         let seconds = Option::<f64>::deserialize(input)?;
         let age = seconds.map(|seconds| Duration::try_from_secs_f64(seconds.max(0.0)));
-        age.transpose().map_err(|_| serde::de::Error::custom("an age is a number of seconds"))
+        age.transpose().map_err(|_| serde::de::Error::custom("age_seconds must be a number of seconds"))
     }
 }
 

@@ -1,12 +1,15 @@
-//! Sizes the distribution cluster: by viewers and workers, then by outbound bandwidth. What its [`Orchestrator`](crate::Orchestrator) has for itself.
+//! The default scaling policy of the distribution cluster, which its [`Orchestrator`](crate::Orchestrator) uses. The
+//! cluster is sized by the number of viewers and workers, and by outbound bandwidth.
 
 use std::time::Duration;
 
 use crate::engine::{Lead, Metric, MetricRule, Policy};
 
-/// Two to twenty nodes; down after ten minutes below. Short window, slope and what is kept free (nodes, and not a share:
-/// crowds come in any hour) are those that did best on the generated weeks 1 to 3 of seeds 1 to 5 with a lead of 90 s, at
-/// 0.01 % of viewer-seconds over capacity (docs/ref/simulate.md).
+/// Returns the default policy: 2 to 20 nodes, scaling down after ten minutes of low load.
+///
+/// The scale-up window, the slope parameters and the spare capacity performed best on generated weeks 1 to 3 of seeds 1
+/// to 5, with a lead time of 90 s and a target of 0.01 % of viewer-seconds over capacity (docs/ref/simulate.md). The
+/// spare capacity is a node count and not a percentage, because a crowd can arrive at any hour.
 pub fn policy() -> Policy {
     Policy {
         min: 2,

@@ -1,22 +1,25 @@
-//! Who speaks for a role: one lease in Redis, terms with numbers, and what holds when Redis is away. Pure.
+//! Elects the orchestrator of a role, using a lease in Redis and numbered terms. This is a pure state machine: it
+//! returns lease requests, and the `registry` crate executes them.
 //!
 //! ```text
-//!            take: granted                 on disk (and, after Redis lost its past, one TTL waited out)
+//!            take: granted                 term saved (and one TTL elapsed, if Redis lost data)
 //!  Follow ----------------> Hold (idle) ------------------------------------------------------> Hold (acting)
 //!    ^                        |                                                                   |
-//!    |   drained or stopped, disk refuses, a later term or another run of this one is heard       |
+//!    |   drained or stopped, disk error, or a later term or another run of this term is seen       |
 //!    +------------------------+-------------------------------------------------------------------+
-//!         (the lease is released)      the lease runs out on this node's own clock, or Redis says it is lost
+//!         (the lease is released)      the lease expires on this node's clock, or Redis reports it lost
 //! ```
-//! - A node acts only while its lease is valid on its own monotonic clock, counted from *before* it asked, less a margin
-//!   for clocks that run at different speeds.
-//! - What it says carries a [`Token`]. Every node obeys the highest epoch that it knows, and of one epoch the run that it
-//!   heard first; it knows nothing before that is on its disk. So whoever was frozen, cut off or rolled back speaks to
-//!   nobody. Who holds a lease and hears of a later term, or of another run of its own, gives the lease up and takes a
-//!   new one with a number above all it has heard.
-//! - A Redis that failed over or restarted has lost what it has lost. It is known by its replication id: leases from
-//!   before are void, numbers jump ahead, and for one TTL nobody acts, until an older holder's time has run out.
-//! - Without Redis nobody leads. Growing alone goes on, see [`grow_only`].
+//! - A node acts only while its lease is valid on its own monotonic clock. The lease is measured from *before* the
+//!   request was sent, minus a margin for clock drift.
+//! - Every plan carries a [`Token`]. Nodes follow the highest epoch that they know and, within one epoch, the run that
+//!   they saw first. A token takes effect only after it is saved to disk. As a result, nodes ignore an orchestrator
+//!   that was paused, partitioned or rolled back.
+//! - A lease holder that sees a later term, or another run with its own epoch, releases the lease. It then requests a
+//!   new lease with a higher epoch than any it has seen.
+//! - Redis can lose data in a failover or restart, which is detected by a change of its replication ID. Earlier leases
+//!   then become invalid and the epoch jumps ahead. No node acts for one TTL, so that a previous holder's lease has
+//!   expired.
+//! - Without Redis there is no leader. The cluster can still grow, as [`grow_only`] describes.
 
 mod asks;
 pub mod grow_only;
@@ -28,43 +31,45 @@ use mtxfleet_wire::{LeaseHolder, Mono, NodeId, NodeState, Role, RunId, Terms, Te
 pub use asks::{LeaseAnswer, LeaseAsk, LeaseOrder};
 use grow_only::{NotGrowing, Quorum};
 
-/// A lease is asked for again this long after it ran out, so that Redis has seen it run out too.
+/// A follower requests the lease this long after its expiry, so that it has also expired in Redis.
 const AFTER_EXPIRY: Duration = Duration::from_millis(20);
 
-/// A disk that refused the terms is tried again after this long, and this long the node asks for no lease.
+/// After failing to save the terms to disk, the node waits this long before it retries or requests the lease.
 const DISK_AGAIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ElectionSettings {
-    /// Whether this node may lead at all. One that may not still keeps terms and obeys plans.
+    /// Whether this node may become the leader. A node that may not still tracks terms and follows plans.
     pub candidate: bool,
-    /// How long a lease lasts in Redis; 6 s.
+    /// The lifetime of a lease in Redis. The default is 6 s.
     pub ttl: Duration,
 }
 
 impl ElectionSettings {
-    /// By how much a holder's clock may run slow against Redis's: a fiftieth, a hundred times what quartz does.
+    /// The allowance for the holder's clock running slower than the Redis clock. At 2 %, it is about a hundred times
+    /// the drift of a quartz clock.
     fn margin(self) -> Duration {
         self.ttl / 50
     }
 
-    /// Renewed this often, 1.5 s of 6: three may fail in a row.
+    /// The interval between renewals. It is 1.5 s for a 6 s lease, so three consecutive renewals can fail.
     fn renew_every(self) -> Duration {
         self.ttl / 4
     }
 
-    /// Between two asks of a node that follows; the lease's end is asked for on time besides. A lease that was given back
-    /// is taken within this and the time that the successor's disk and Redis need, together a second.
+    /// The interval at which a follower requests the lease. A follower also sends a request when the lease expires. A
+    /// released lease is taken over within this interval plus the successor's disk and Redis latency, about one second
+    /// in total.
     fn ask_every(self) -> Duration {
         self.ttl / 12
     }
 
-    /// Between two asks when Redis does not answer.
+    /// The delay between requests while Redis is not responding.
     fn try_again(self) -> Duration {
         self.ttl / 12
     }
 
-    /// An answer that has not come by then is not waited for.
+    /// How long the node waits for a response from Redis.
     fn answer_within(self) -> Duration {
         self.ttl / 2
     }
@@ -76,47 +81,47 @@ impl Default for ElectionSettings {
     }
 }
 
-/// What this node does for its role now.
+/// A node's current status in the election for its role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Duty {
-    /// It is the orchestrator: plans carry this token.
+    /// This node is the orchestrator, and its plans carry this token.
     Acting {
         token: Token,
-        /// For so long, if the lease is not renewed. A cloud call must be over by then.
+        /// The time until the lease expires unless it is renewed. Cloud calls must finish within this time.
         valid_for: Duration,
     },
-    /// Redis is away, and this node is the one that may let the cluster grow. It publishes no plan: nothing is drained,
-    /// replaced or shrunk.
+    /// Redis is unreachable, and this node is the only one that may grow the cluster. It publishes no plan, so no node
+    /// is drained or replaced.
     GrowOnly {
         token: Option<Token>,
     },
-    /// Another one leads, or nobody does yet and this node asks for the lease.
+    /// Another node is the leader, or there is no leader yet and this node is requesting the lease.
     Following {
         leader: Option<LeaseHolder>,
     },
     Idle(IdleReason),
 }
 
-/// Why a node neither leads nor follows.
+/// The reason why a node is neither the leader nor a follower.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdleReason {
-    #[error("it does not orchestrate, by its configuration")]
+    #[error("the orchestrator is disabled in this node's configuration")]
     NotACandidate,
     #[error("the node is {0}")]
     NotInService(NodeState),
-    #[error("it holds the lease, and its term is not on disk yet")]
+    #[error("this node holds the lease but has not saved its term to disk yet")]
     Saving,
-    #[error("it holds the lease, and waits out an older one that Redis may have lost: {left:?} more")]
+    #[error("this node holds the lease and is waiting {left:?} for an earlier lease, which Redis may have lost, to expire")]
     WaitingOut { left: Duration },
-    #[error("Redis is away, and growing is not for this node: {0}")]
+    #[error("Redis is unreachable, and this node may not add nodes: {0}")]
     NoRedis(NotGrowing),
 }
 
-/// Another node, as gossip knows it.
+/// The gossiped state of another node that is relevant to the election.
 #[derive(Debug, Clone, Copy)]
 pub struct Neighbour<'a> {
     pub node: &'a NodeId,
-    /// Heard now; not a suspect.
+    /// Whether the node is responding, meaning that it is neither suspected nor dead.
     pub alive: bool,
     pub role: Option<Role>,
     pub state: Option<NodeState>,
@@ -138,7 +143,7 @@ impl<'a> From<&'a crate::Member> for Neighbour<'a> {
     }
 }
 
-/// One node's part in the election of its role's orchestrator, and its memory of both roles' terms.
+/// One node's state in the election for its role. It also tracks the terms of both roles.
 #[derive(Debug)]
 pub struct Election {
     role: Role,
@@ -147,21 +152,22 @@ pub struct Election {
     settings: ElectionSettings,
     state: NodeState,
 
-    /// The highest tokens heard, those being written to disk, and those that are there.
+    /// The highest tokens seen. `saving` holds the tokens being written to disk, and `persisted` holds those already
+    /// written.
     heard: Terms,
     saving: Terms,
     kept: Terms,
     save_again: Mono,
 
     holding: Option<Holding>,
-    /// Another one's lease as Redis showed it last, and until when it lives.
+    /// Another node's lease as Redis last reported it, and its expiry time.
     seen: Option<(LeaseHolder, Mono)>,
-    /// That one said by gossip that it holds the lease.
+    /// Whether the holder in `seen` has confirmed through gossip that it holds the lease.
     holder_said_so: bool,
     asked: Option<LeaseOrder>,
     asked_at: Mono,
     next_ask: Mono,
-    /// Terms to be given back.
+    /// The epochs of leases that must be released.
     releases: Vec<u64>,
     numbers: u64,
     quorum: Quorum,
@@ -175,7 +181,7 @@ struct Holding {
 }
 
 impl Election {
-    /// `kept` is what was on disk at start.
+    /// Creates the election state. `persisted` holds the terms that were read from disk at startup.
     pub fn new(role: Role, node: NodeId, run: RunId, settings: ElectionSettings, kept: Terms) -> Self {
         Self {
             role,
@@ -199,7 +205,7 @@ impl Election {
         }
     }
 
-    /// What this node is to do now.
+    /// Returns this node's current status in the election.
     pub fn duty(&self, now: Mono) -> Duty {
         if !self.settings.candidate {
             return Duty::Idle(IdleReason::NotACandidate);
@@ -226,18 +232,18 @@ impl Election {
         }
     }
 
-    /// Whether a plan with this token is to be carried out: of the highest term known here, of the run heard first for
-    /// it, and on disk.
+    /// Whether to execute a plan with this token. The token must have the highest known epoch, belong to the first run
+    /// seen with that epoch, and be saved on disk.
     pub fn accepts(&self, role: Role, token: Token) -> bool {
         self.heard.accepts(role, token) && self.kept.accepts(role, token)
     }
 
-    /// The highest tokens heard.
+    /// Returns the highest tokens seen.
     pub const fn terms(&self) -> Terms {
         self.heard
     }
 
-    /// For gossip.
+    /// Returns the report that this node publishes through gossip.
     pub fn report(&self, now: Mono) -> TermsReport {
         let held = self.holding.as_ref().filter(|holding| now < holding.valid_until);
         let own = held.map(|holding| LeaseHolder { node: self.node.clone(), token: holding.token });
@@ -246,8 +252,8 @@ impl Election {
         TermsReport { known: self.kept, lease, cannot_grow, candidate: self.settings.candidate }
     }
 
-    /// Time has passed, and the node is in this state. What is to be asked of Redis now comes back, to be sent in this
-    /// order; each gets one answer.
+    /// Advances the time and updates the node's state. Returns the requests to send to Redis, in order. The caller must
+    /// pass exactly one response for each request to [`Election::answered`].
     #[must_use]
     pub fn tick(&mut self, now: Mono, state: NodeState) -> Vec<LeaseOrder> {
         self.state = state;
@@ -282,7 +288,7 @@ impl Election {
         orders
     }
 
-    /// When [`Election::tick`] is wanted next, whatever happens until then.
+    /// Returns the latest time at which [`Election::tick`] must be called again.
     pub fn wake(&self) -> Option<Mono> {
         if !self.settings.candidate || self.state != NodeState::Active {
             return None;
@@ -295,26 +301,29 @@ impl Election {
         Some(expiry.map_or(ask, |expiry| expiry.min(ask)))
     }
 
-    /// One that may lead no more gives its lease back with the next [`Election::tick`].
+    /// Sets whether this node may lead. A node that is no longer a candidate releases its lease on the next
+    /// [`Election::tick`].
     pub const fn set_candidate(&mut self, candidate: bool) {
         self.settings.candidate = candidate;
     }
 
-    /// The node is about to stop: what it holds is given back. Nothing is asked for afterwards.
+    /// Releases the lease because the node is about to stop. No further leases are requested.
     #[must_use]
     pub fn stop(&mut self, now: Mono) -> Vec<LeaseOrder> {
         self.settings.candidate = false;
         self.tick(now, self.state)
     }
 
-    /// Redis answered the order of this number, or could not be asked. A late answer gives nothing.
+    /// Handles the response to request `number`, or the failure to reach Redis. A late response never grants
+    /// leadership.
     pub fn answered(&mut self, now: Mono, number: u64, answer: LeaseAnswer) {
         match answer {
             LeaseAnswer::Unreachable(_) => self.quorum.not_reached(now),
             _ => self.quorum.reached(now),
         }
         let Some(order) = self.asked.take_if(|asked| asked.number == number) else {
-            // Nobody waits for it any more. Where it gave a term, that one is never used: the next is another.
+            // The request has been abandoned. If it granted a term, release that term unused and record its epoch, so
+            // that the next request gets a higher one.
             if let LeaseAnswer::Granted { epoch, .. } = answer
                 && self.holding.as_ref().is_none_or(|holding| holding.token.epoch != epoch)
             {
@@ -347,7 +356,7 @@ impl Election {
                 self.holding = None;
                 self.next_ask = now;
             }
-            // Its number is used up: a release that comes late must not end a later lease.
+            // Never reuse this epoch, because a delayed release could then end a later lease.
             (LeaseAsk::Take { .. }, LeaseAnswer::NotReplicated { epoch }) => {
                 self.heard.hear(self.role, self.token(epoch));
                 self.releases.push(epoch);
@@ -356,7 +365,7 @@ impl Election {
         }
     }
 
-    /// All other nodes as gossip knows them now.
+    /// Updates the election with the current gossiped state of all other nodes.
     pub fn hear(&mut self, now: Mono, neighbours: &[Neighbour<'_>]) {
         for neighbour in neighbours {
             for role in [Role::Ingestion, Role::Distribution] {
@@ -369,12 +378,12 @@ impl Election {
         self.quorum.see(now, self.settings.ttl, self.role, &self.node, neighbours);
     }
 
-    /// The registry lists these members as in service.
+    /// Records the members that the registry lists as in service.
     pub fn registered(&mut self, members: impl Iterator<Item = NodeId>) {
         self.quorum.registered(&self.node, members);
     }
 
-    /// A plan with this token was seen. It is not accepted before it is on disk.
+    /// Records a token seen in a plan or in gossip. The token is not accepted until it has been saved to disk.
     pub fn hear_token(&mut self, role: Role, token: Token) {
         self.heard.hear(role, token);
         let speaks_over = |holding: &Holding| {
@@ -385,7 +394,7 @@ impl Election {
         }
     }
 
-    /// Terms that are to be on disk now, when there are any. Answered by [`Election::saved`].
+    /// Returns the terms that must be written to disk now, if any. Report the result with [`Election::saved`].
     #[must_use]
     pub fn to_save(&mut self, now: Mono) -> Option<Terms> {
         if self.heard == self.saving || now < self.save_again {
@@ -395,13 +404,13 @@ impl Election {
         Some(self.saving)
     }
 
-    /// These terms are on disk, or are not.
+    /// Handles the result of writing `terms` to disk. `done` is true if the write succeeded.
     pub fn saved(&mut self, now: Mono, terms: Terms, done: bool) {
         if done {
             self.kept = terms;
             return;
         }
-        // What could not be kept is not acted on: the lease is for somebody whose disk works.
+        // Do not act on a term that could not be saved. Leave the lease to a node whose disk works.
         self.saving = self.kept;
         self.save_again = now + DISK_AGAIN;
         if self.holding.is_some() {
@@ -410,8 +419,9 @@ impl Election {
         }
     }
 
-    /// One that hears nobody, where the registry lists others, would take itself for the whole cluster and launch another: it
-    /// leaves the lease to who does hear, and asks only for one that nobody wants.
+    /// Returns when to send the next lease request. An isolated node would mistake itself for the whole cluster and
+    /// launch more nodes. If the registry lists other nodes and none of them is reachable, this node therefore waits
+    /// and only takes a lease that no other node wants.
     fn next_ask(&self) -> Mono {
         match &self.seen {
             Some((_, ends)) if self.holding.is_none() && self.quorum.is_alone() => {
@@ -424,7 +434,7 @@ impl Election {
     fn took(&mut self, now: Mono, epoch: u64, wait: Duration) {
         let token = self.token(epoch);
         let valid_until = self.valid_until();
-        // A later term was heard while Redis was asked, or Redis answered too late for it to be of use.
+        // A later term was seen while the request was in flight, or the response arrived after the lease had expired.
         if !self.heard.hear(self.role, token) || now >= valid_until {
             self.releases.push(epoch);
             return;
@@ -434,7 +444,7 @@ impl Election {
         self.next_ask = self.asked_at + self.settings.renew_every();
     }
 
-    /// Gives up the lease, and whatever an ask under way may bring.
+    /// Releases the lease and abandons any pending request.
     fn step_down(&mut self) {
         self.asked = None;
         if let Some(holding) = self.holding.take() {
@@ -443,7 +453,7 @@ impl Election {
         }
     }
 
-    /// The holder said that it has the lease, and now that it has not: it gave it up.
+    /// Detects from gossip that the holder has released its lease, so that this node can request it immediately.
     fn hear_of_a_release(&mut self, now: Mono, neighbours: &[Neighbour<'_>]) {
         let Some((holder, _)) = &self.seen else { return };
         let report = neighbours.iter().find(|neighbour| *neighbour.node == holder.node).and_then(|holder| holder.terms);

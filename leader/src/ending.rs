@@ -1,8 +1,9 @@
-//! A drained node ends its own instance: with decrement, so that the group keeps one less and starts none in its place.
+//! Lets a drained node terminate its own instance. The call normally decrements the group's size, so that no
+//! replacement is launched.
 //!
-//! Asked for again after a failure, with a growing pause: an instance that ends already, or is gone, makes the call a
-//! success that changes nothing. A refusal is final: the node goes back into service and says why, or stays drained where an
-//! operator ordered its drain.
+//! Failed calls are retried with exponential backoff. This is safe because terminating an instance that is already
+//! terminating or gone has no effect. If the cloud refuses, the node returns to service and reports the reason, or
+//! stays drained if an operator requested the drain.
 
 use std::time::Duration;
 
@@ -15,16 +16,16 @@ use crate::memory::back_off;
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
-/// The cloud said yes; if this node still runs after so long, it is asked again.
+/// If the node is still running this long after the cloud accepted the termination, the request is repeated.
 const STILL_HERE: Duration = Duration::from_secs(60);
 
-/// What becomes of a drained node's machine.
+/// What happens to a node's machine after the drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WhenDrained {
     Stays,
-    /// Its group keeps one less.
+    /// Terminate the instance and shrink its group by one.
     Ends,
-    /// Its group launches another.
+    /// Terminate the instance and let its group launch a replacement.
     IsReplaced,
 }
 
@@ -42,12 +43,13 @@ impl Ending {
         Self { instance, role, accepted: false, next: Mono(Duration::ZERO), failures: 0 }
     }
 
-    /// The cloud was told, and has not refused: this machine may be gone any moment.
+    /// Whether termination has been requested and not refused, so that the machine may shut down at any moment.
     pub fn is_under_way(&self, calls: &Calls) -> bool {
         self.accepted || calls.acts(Asker::OwnEnd)
     }
 
-    /// `drained`: this node has left service. What the cloud was told stays told, whatever `then` is later.
+    /// Returns the termination request if one is due. `drained` is true once the node has left service. Changing `then`
+    /// does not revoke a request that was already sent.
     pub fn pass_time(&mut self, now: Mono, drained: bool, then: WhenDrained, calls: &mut Calls) -> Option<CloudAsk> {
         if !drained {
             calls.forget(Asker::OwnEnd);
@@ -61,7 +63,7 @@ impl Ending {
         Some(calls.make(now, Asker::OwnEnd, self.role, call, None))
     }
 
-    /// Why the instance stays, if the cloud refuses. After any other failure it is asked for again.
+    /// Handles the cloud's response. Returns the reason if the cloud refused. Any other failure schedules a retry.
     pub fn answered(&mut self, now: Mono, answer: Result<CloudAnswer, CloudError>) -> Option<String> {
         let Err(error) = answer else {
             (self.accepted, self.next) = (true, now + STILL_HERE);
@@ -88,22 +90,22 @@ mod tests {
         let mut calls = Calls::default();
         let mut ending = Ending::new(Role::Distribution, InstanceId::new("i-1").expect("valid"));
         assert_eq!(ending.pass_time(at(0), false, WhenDrained::Ends, &mut calls), None);
-        let ask = ending.pass_time(at(1), true, WhenDrained::Ends, &mut calls).expect("at once");
+        let ask = ending.pass_time(at(1), true, WhenDrained::Ends, &mut calls).expect("the first request is immediate");
         assert_eq!(ask.call, CloudCall::End { instance: ending.instance.clone(), decrement: true });
         assert_eq!(ending.pass_time(at(2), true, WhenDrained::Ends, &mut calls), None);
         assert!(ending.is_under_way(&calls));
-        calls.answered(ask.number).expect("waited for");
+        calls.answered(ask.number).expect("the call is in flight");
         assert_eq!(ending.answered(at(2), Err(CloudError::TimedOut)), None);
-        assert_eq!(ending.pass_time(at(3), true, WhenDrained::Ends, &mut calls), None, "a pause");
-        let second = ending.pass_time(at(4), true, WhenDrained::Ends, &mut calls).expect("after it");
-        calls.answered(second.number).expect("waited for");
+        assert_eq!(ending.pass_time(at(3), true, WhenDrained::Ends, &mut calls), None, "backing off");
+        let second = ending.pass_time(at(4), true, WhenDrained::Ends, &mut calls).expect("retry after the backoff");
+        calls.answered(second.number).expect("the call is in flight");
         ending.answered(at(5), Err(CloudError::Throttled("slow".into())));
-        assert_eq!(ending.pass_time(at(8), true, WhenDrained::Ends, &mut calls), None, "a longer pause");
-        let third = ending.pass_time(at(9), true, WhenDrained::Ends, &mut calls).expect("after it");
-        calls.answered(third.number).expect("waited for");
+        assert_eq!(ending.pass_time(at(8), true, WhenDrained::Ends, &mut calls), None, "the backoff doubles");
+        let third = ending.pass_time(at(9), true, WhenDrained::Ends, &mut calls).expect("retry after the backoff");
+        calls.answered(third.number).expect("the call is in flight");
         assert_eq!(ending.answered(at(15), Ok(CloudAnswer::Done)), None);
         assert_eq!(ending.pass_time(at(40), true, WhenDrained::Ends, &mut calls), None);
-        assert!(ending.pass_time(at(80), true, WhenDrained::Ends, &mut calls).is_some(), "still here");
+        assert!(ending.pass_time(at(80), true, WhenDrained::Ends, &mut calls).is_some(), "repeated because the node is still running");
         assert_eq!(ending.answered(at(81), Err(CloudError::Refused("at least".into()))), Some("at least".into()));
     }
 }

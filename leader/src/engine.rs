@@ -1,13 +1,15 @@
-//! The one engine of both orchestrators: from what a cluster carries to how many nodes it should have.
+//! The scaling engine that both orchestrators share. It computes how many nodes a cluster needs from the cluster's
+//! load.
 //!
 //! ```text
-//! need = ceil((D x (1 + headroom) + gain x max(0, slope - noise) x (lead + lag)) / per node + spare)    for each metric
+//! need = ceil((load x (1 + headroom) + gain x max(0, slope - noise) x (lead + lag)) / per node + spare)    for each metric
 //!
-//!   the largest need, or CPU's own rule, above the size for the whole short window  -> grow at once
-//!   the largest need below the size for the whole long window                       -> shrink, a step at a time
-//!   anything unknown                                                                -> hold: never zero
+//!   largest need (or the CPU rule) above the size for the whole up window  -> grow immediately
+//!   largest need below the size for the whole down window                  -> shrink, one step at a time
+//!   any metric unknown                                                     -> do not shrink
 //! ```
-//! It counts; which node goes is for [`victim`], what is then wanted of whom for [`crate::Orchestrator`].
+//! The engine only computes counts. [`victim`] chooses which nodes to drain, and [`crate::Orchestrator`] builds the
+//! plan.
 
 mod cron;
 pub mod decision;
@@ -29,49 +31,50 @@ pub use schedule::{InForce, Schedule};
 pub use snapshot::{Condition, Load, NodeView, Snapshot};
 use trend::{Extremes, Trend};
 
-/// After a silence longer than this no window has seen all of its time: an orchestrator that was frozen begins anew.
+/// A longer gap between samples invalidates the windows. An orchestrator that was paused for this long restarts them.
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 
-/// A dip of a few seconds takes no node away.
+/// The smoothing period for CPU usage, so that a dip of a few seconds does not remove a node.
 const BUSY_OVER: Duration = Duration::from_secs(60);
 
-/// Who moves from a draining node to another is counted at both for less: a page plays on where it was until it has a picture from the
-/// other, which takes a busy one half a minute.
+/// The longest time for which a viewer that moves off a draining node is counted on both nodes. A web player keeps its
+/// old session until the new one shows a frame, which can take 30 s on a busy node.
 const MOVES_WITHIN: Duration = Duration::from_secs(60);
 
-/// Rounding must not ask for a node that nobody needs.
+/// Prevents floating-point error from rounding up to an unneeded node.
 const EPSILON: f64 = 1e-9;
 
-/// What the load asks for at one moment, as a number of nodes that is not rounded.
+/// The number of nodes that the current load requires, before rounding.
 #[derive(Debug)]
 struct Need {
     nodes: f64,
-    /// With what is doubtful: so many must stay.
+    /// The requirement including uncertain load. The cluster must not shrink below this.
     at_most: f64,
     reason: Option<Reason>,
 }
 
-/// Remembers what the windows need, and nothing else: a new one decides alike once they have passed.
+/// Makes scaling decisions for one role. Its only state is the recent samples, so a new engine makes the same decisions
+/// once its windows have filled.
 #[derive(Debug, Clone)]
 pub struct Engine {
     policy: Policy,
     timetable: Timetable,
     trends: Vec<Trend>,
-    /// What nodes carry that do not drain, by metric.
+    /// For each metric, the recent load of the nodes that are not draining.
     settled: Vec<Extremes<f64>>,
     up: Extremes,
     down: Extremes,
     cpu_high: Extremes,
-    /// Work of the processors of all that serve, in nodes, as a mean that follows within [`BUSY_OVER`].
+    /// The total CPU usage of the serving nodes, in units of one node, as a moving average over [`CPU_SMOOTHING`].
     busy: Option<(Mono, f64)>,
     last: Option<Mono>,
-    /// Since when a node does not say its figures.
+    /// Since when at least one node's metrics have been missing.
     missing_since: Option<Mono>,
 }
 
 impl Engine {
     /// # Errors
-    /// All that is wrong with the policy.
+    /// Returns every validation error in the policy.
     pub fn new(policy: Policy) -> Result<Self, Vec<PolicyError>> {
         let errors = policy.errors();
         if !errors.is_empty() {
@@ -95,7 +98,7 @@ impl Engine {
         &self.policy
     }
 
-    /// Decides on what is seen now. To be called at a steady pace, a few seconds at most.
+    /// Makes a decision from the current snapshot. Call this regularly, at most a few seconds apart.
     pub fn decide(&mut self, now: Mono, seen: &Snapshot) -> Decision {
         if self.last.replace(now).is_some_and(|last| now.since(last) > LONGEST_SILENCE) {
             self.forget();
@@ -109,7 +112,7 @@ impl Engine {
         let missing = self.missing(seen);
         self.up.push(now, more);
         self.missing_since = if missing.is_empty() { None } else { self.missing_since.or(Some(now)) };
-        // One look that failed holds the cluster for a moment, and does not begin the window anew.
+        // A briefly missing metric prevents shrinking for that moment, but does not restart the window.
         if self.missing_since.is_some_and(|since| now.since(since) > LONGEST_SILENCE) {
             self.down.clear();
         } else {
@@ -137,7 +140,7 @@ impl Engine {
             self.grow(seen, agreed.max(by_cpu).max(min), max, rule, &mut reasons)
         } else if more > size && size < max {
             let remaining = self.up.above_in(now, size);
-            // A window has agreed when what was before it is older than the window, and not as old.
+            // A sample leaves the window only when it is strictly older than the window, hence the extra millisecond.
             agrees_in = Some(remaining + Duration::from_millis(1));
             reasons.push(Reason::UpWindow { remaining });
             reasons.extend(need.reason);
@@ -157,12 +160,12 @@ impl Engine {
         Decision { inputs: seen.clone(), wanted: more.clamp(min, max), rule, outcome, reasons, agrees_in }
     }
 
-    /// The range and the buffer that hold at `wall`.
+    /// Returns the size range and spare capacity that are in effect at `wall`.
     pub fn in_force(&self, wall: UnixMillis) -> InForce {
         self.timetable.in_force(&self.policy, wall)
     }
 
-    /// Windows begin anew, as after a pause in which nothing was seen.
+    /// Restarts all windows after a gap in the samples.
     fn forget(&mut self) {
         self.trends.iter_mut().for_each(Trend::clear);
         self.settled.iter_mut().for_each(Extremes::clear);
@@ -189,7 +192,7 @@ impl Engine {
             let load = seen.loads.get(&rule.metric).copied().unwrap_or_default();
             let known = load.known - counted_twice(now, settled, load);
             let sure = known - load.doubtful;
-            // A node that does not report for a moment is no change of the load.
+            // Skip the sample if a node did not report, because the lower sum would look like a change in load.
             let growth = if load.missing == 0 {
                 trend.push(now, sure, known);
                 trend.growth(lead.noise)
@@ -213,7 +216,7 @@ impl Engine {
         most
     }
 
-    /// Why nothing may shrink on these figures.
+    /// Returns one reason for each missing metric. Missing metrics prevent shrinking.
     fn missing(&self, seen: &Snapshot) -> Vec<Reason> {
         let of_metric = |rule: &MetricRule| {
             let nodes = seen.loads.get(&rule.metric).map_or(seen.serving, |load| load.missing);
@@ -226,7 +229,8 @@ impl Engine {
         missing
     }
 
-    /// One node more, or a fifth, once CPU was high for the short window, and not again while those launch.
+    /// Applies the CPU rule. If CPU usage was high for the whole up window and no node is launching, returns a size
+    /// that is 20 % larger, and at least one node larger.
     fn cpu(&mut self, now: Mono, seen: &Snapshot) -> Option<(u32, Reason)> {
         let limit = self.policy.cpu_limit?;
         match seen.cpu {
@@ -263,7 +267,8 @@ impl Engine {
         (rule, Outcome::Grow { cancel, launch })
     }
 
-    /// `less` is what the load asks for now, `is_sure` when no figure is missing.
+    /// Decides whether to shrink. `less` is the number of nodes that the load needs now, and `is_sure` is true if no
+    /// metric is missing.
     fn shrink(
         &self,
         now: Mono,
@@ -274,7 +279,7 @@ impl Engine {
         reasons: &mut Vec<Reason>,
     ) -> (Rule, Outcome) {
         let (size, min) = (seen.size(), in_force.min);
-        // Above the most, which was lowered: that needs no agreement of any load.
+        // The cluster exceeds a maximum that has been lowered. It must shrink regardless of the load.
         let surplus = size.saturating_sub(in_force.max);
         if surplus > 0 {
             reasons.insert(0, Reason::AtMax { max: in_force.max, wanted: less });
@@ -294,7 +299,7 @@ impl Engine {
         }
         let highest = self.down.largest().unwrap_or(size).max(min);
         if !is_sure {
-            // The reasons say already what is missing.
+            // `reasons` already lists the missing metrics.
             return (Rule::Hold, Outcome::Nothing);
         }
         let remaining = self.down.remaining(now);
@@ -304,8 +309,8 @@ impl Engine {
         if seen.launching > 0 {
             return nothing(Rule::Underway, Reason::Launching { nodes: seen.launching });
         }
-        // Well again or not counted any more in a moment. Until then one that serves would go in its stead, perhaps below the
-        // least.
+        // A recently unhealthy node will soon either recover or stop being counted. Shrinking now would drain a healthy
+        // node instead, and could take the cluster below its minimum.
         if seen.doubted > 0 {
             return nothing(Rule::Underway, Reason::Doubted { nodes: seen.doubted });
         }
@@ -326,7 +331,8 @@ impl Engine {
     }
 }
 
-/// While nodes drain, whoever has just come to another is taken to have moved there.
+/// Estimates the load that is counted twice. While nodes drain, load that has just appeared on other nodes is assumed
+/// to have moved from them.
 fn counted_twice(now: Mono, settled: &mut Extremes<f64>, load: Load) -> f64 {
     if load.draining <= 0.0 {
         settled.clear();

@@ -1,20 +1,20 @@
-//! All nodes: the others as gossip tells of them, with the two verdicts on those that fall silent, and this one as it
-//! tells of itself.
+//! One node's view of the fleet. It combines the gossiped state of the other nodes with this node's own record, decides
+//! when an unresponsive node is dead, and determines the owner of each stream.
 //!
 //! ```text
-//!          it answers nobody                suspected for `dead_after`, and
+//!          no response to probes            suspected for `dead_after`, and
 //!  Alive ------------------------------> Suspect ----------------------> Dead
 //!    ^                                      |    another suspects it too  |
 //!    +--------------------------------------+-----------------------------+
-//!                          it is heard again
+//!                          it responds again
 //! ```
-//! Who is suspected is decided where gossip is: a suspect was asked, here and by all others, and did not answer. So a
-//! second node that suspects it has asked it too.
+//! The gossip layer suspects a node that has answered neither direct probes nor probes through other nodes. A second
+//! node that suspects it has therefore probed it too.
 //!
-//! A node that was cut off from all others suspects everybody, and finds nobody to agree: it declares nobody dead. (In a
-//! fleet of two there is nobody to ask, and one's own word is enough.)
+//! An isolated node suspects every other node, but gets no confirmation and so declares none of them dead. A fleet of
+//! two nodes has no third node to confirm, so one node's suspicion is enough.
 //!
-//! A suspect gets nothing new; only a dead node is marked `offline` in the registry.
+//! A suspected node gets no new connections. Only a dead node is marked `offline` in the registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -29,38 +29,39 @@ use mtxfleet_wire::{
 
 use crate::plan::Plan;
 
-/// A report whose sample is the same for so long says nothing of now. Agents sample every second.
+/// A load report is stale if its sample time has not changed for this long. Agents sample every second.
 pub const STALE_AFTER: Duration = Duration::from_secs(10);
 
-/// A peer as gossip knows it now. What it has not said yet, or said in a way that cannot be read, is `None`.
+/// The gossiped state of a peer. A field is `None` if the peer has not published it yet or its value cannot be parsed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Peer {
     pub node: NodeId,
-    /// What the failure detector says now.
+    /// Whether the failure detector currently considers the peer alive.
     pub alive: bool,
     pub facts: Option<NodeFacts>,
     pub load: Option<LoadReport>,
-    /// Shared with gossip: in a large fleet a copy at each look would be most of an agent's work.
+    /// The peer's streams. The list is shared with the gossip layer, because copying it on every poll would dominate
+    /// CPU usage in a large fleet.
     pub streams: Arc<[StreamReport]>,
     pub drain: Option<DrainReport>,
-    /// Cameras that it hands over while it stays in service, and the legs that read them.
+    /// The cameras that the peer is handing over while it stays in service, and the legs that read them.
     pub moves: Option<DrainReport>,
-    /// What it knows of the orchestrators' terms.
+    /// The peer's view of the orchestrator terms.
     pub terms: Option<TermsReport>,
-    /// What it wants as an orchestrator, or wanted last.
+    /// The peer's latest plan, if it is or was an orchestrator.
     pub plan: Option<Arc<Plan>>,
-    /// Its last decisions, when it is or was an orchestrator.
+    /// The peer's latest decisions, if it is or was an orchestrator.
     pub decisions: Option<Arc<DecisionsReport>>,
-    /// The newest orders to pause or resume that it knows of.
+    /// The newest pause and resume commands that the peer knows.
     pub controls: Arc<[Control]>,
-    /// On an ingestion node that pulls cameras.
+    /// The state of the peer's pulled cameras, if it is an ingestion node that pulls any.
     pub cameras: Option<CamerasReport>,
-    /// Which of the fleet's settings it has; `None` from an agent that knows of none.
+    /// The peer's version of the fleet settings, or `None` if its agent does not support them.
     pub settings: Option<SettingsReport>,
 }
 
 impl Peer {
-    /// One of which nothing is known but that it is there.
+    /// Creates a peer of which only the ID is known.
     pub fn silent(node: NodeId) -> Self {
         Self {
             node,
@@ -84,87 +85,89 @@ impl Peer {
 pub struct Member {
     pub peer: Peer,
     pub liveness: Liveness,
-    /// By this node, since it knows of it.
+    /// Whether this node has ever seen the member alive.
     heard: bool,
     silent_since: Option<Mono>,
-    /// So that another one may confirm it.
+    /// Whether this node gossips that it suspects the member, so that other nodes can confirm the member's death.
     is_told: bool,
-    /// When its load was last seen to be of another sample. By this node's time, so that no clock is compared.
+    /// When this node last saw a new load sample from the member. It uses this node's clock, so that clocks are never
+    /// compared.
     pub sampled_at: Mono,
 }
 
 impl Member {
-    /// One that is heard, with figures of `now`.
+    /// Creates a live member whose metrics were sampled at `now`.
     pub const fn heard(peer: Peer, now: Mono) -> Self {
         Self { peer, liveness: Liveness::Alive, heard: true, silent_since: None, is_told: false, sampled_at: now }
     }
 
-    /// Neither suspected nor dead.
+    /// Whether the member is neither suspected nor dead.
     pub fn is_alive(&self) -> bool {
         self.liveness == Liveness::Alive
     }
 
-    /// False also for one that has not said what it is.
+    /// Whether the member has this role. Returns false if it has not published its role yet.
     pub fn is_of(&self, role: Role) -> bool {
         self.peer.facts.as_ref().is_some_and(|facts| facts.role == role)
     }
 
-    /// Its machine, where a cloud started it.
+    /// Returns the member's cloud instance ID, if it has one.
     pub fn instance(&self) -> Option<&InstanceId> {
         self.peer.facts.as_ref()?.instance.as_ref()
     }
 
-    /// What its machine was started from, where its cloud says so.
+    /// Returns the image from which the member's machine was launched, if the cloud reports it.
     pub fn image(&self) -> Option<&ImageId> {
         self.peer.facts.as_ref()?.image.as_ref()
     }
 
-    /// As it said last.
+    /// Returns the member's latest health report.
     pub fn health(&self) -> Option<&HealthReport> {
         self.peer.load.as_ref()?.health.as_ref()
     }
 
-    /// As it said last.
+    /// Whether the member's latest report has this state.
     pub fn is_in(&self, state: NodeState) -> bool {
         self.peer.load.as_ref().is_some_and(|load| load.state == state)
     }
 
-    /// Dead, and not known to have left service before.
+    /// Whether the member is dead and had not left service before it died.
     pub fn is_missed(&self) -> bool {
         self.liveness == Liveness::Dead && !self.is_in(NodeState::Offline)
     }
 
-    /// Left service before it fell silent, or was ended in its drain, before it could say that it is done.
+    /// Whether the member has left service. This includes a member that stopped responding during its drain, because it
+    /// may have been terminated before it could report completion.
     pub fn has_left(&self) -> bool {
         self.is_in(NodeState::Offline) || self.is_in(NodeState::Draining) && !self.is_alive()
     }
 
-    /// In service, and its MediaMTX answers, as far as it said.
+    /// Whether the member is alive, has this role, and reports that it is active and healthy.
     pub fn serves(&self, role: Role) -> bool {
         let in_service = self.peer.load.as_ref().is_some_and(|load| load.state == NodeState::Active && load.is_well());
         self.is_alive() && self.is_of(role) && in_service
     }
 
-    /// Outbound bits per second it can take on; `None` when it did not say what it carries.
+    /// Returns the member's unused outbound capacity, or `None` if it has not reported its outbound bitrate.
     pub fn spare(&self) -> Option<Bitrate> {
         let load = self.peer.load.as_ref()?;
         Some(Bitrate(load.capacity.0.saturating_sub(load.outbound?.0)))
     }
 
-    /// Whether its figures are of now.
+    /// Whether the member's metrics are current.
     pub fn is_fresh(&self, now: Mono) -> bool {
         self.peer.load.is_some() && now.since(self.sampled_at) < STALE_AFTER
     }
 
-    /// By how many milliseconds its clock is ahead of this node's, some hundred for the way of its report apart; `None` where it
-    /// has said nothing new for long.
+    /// Returns how many milliseconds the member's clock is ahead of this node's clock, or `None` if its report is
+    /// stale. Gossip delay causes an error of a few hundred milliseconds.
     pub fn clock_ahead(&self, now: Mono, wall: UnixMillis) -> Option<i64> {
         let load = self.peer.load.as_ref().filter(|load| self.is_fresh(now) && load.sampled.0 > 0)?;
         let heard = wall.0.saturating_sub(now.since(self.sampled_at).as_millis() as u64);
         Some(load.sampled.0 as i64 - heard as i64)
     }
 
-    /// Its streams and their legs; none of a dead node, whose last report stays in gossip for a quarter of an hour.
+    /// Returns the member's streams. A dead member has none, although its last report stays in gossip for 15 minutes.
     pub fn streams(&self) -> &[StreamReport] {
         if self.liveness == Liveness::Dead { &[] } else { &self.peer.streams }
     }
@@ -180,7 +183,7 @@ impl Member {
             facts: self.peer.facts.clone(),
             load: self.peer.load.clone(),
             drain: self.peer.drain.clone(),
-            // The dead hand nothing over, whatever they said last.
+            // A dead node is not handing anything over, whatever its last report says.
             moves: self.peer.moves.clone().filter(|_| self.liveness != Liveness::Dead),
             cameras: self.peer.cameras.clone(),
             settings: self.peer.settings.clone(),
@@ -188,29 +191,31 @@ impl Member {
     }
 }
 
-/// What a look at gossip changed.
+/// A change in a member's liveness.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Change {
-    /// It was heard, and fell silent.
+    /// A member that was alive stopped responding.
     Suspected(NodeId),
     Died(NodeId),
 }
 
-/// A node that others tell of and that was never heard here may be starting, or this one may be: it is given so long.
+/// The minimum time before a node known only through other nodes is declared dead. Either that node or this one may
+/// still be starting.
 const UNHEARD_FOR: Duration = Duration::from_secs(30);
 
-/// A report that came so long ago confirms nothing: its node may be cut off, or this one, and say another thing by now.
-/// Agents report every second.
+/// An older report cannot confirm a death, because its sender or this node may be partitioned and the sender's view may
+/// have changed. Agents report every second.
 const CONFIRMS_FOR: Duration = Duration::from_secs(3);
 
-/// Time is passed at least once a second. Where so much of it passed at once, this node was held up (stopped, starved, or
-/// its machine slept), and who was silent meanwhile it cannot tell.
+/// The fleet is updated at least once a second. A gap this long means that this process was stalled (stopped, starved
+/// or suspended) and cannot know which members were unresponsive in the meantime.
 const HELD_UP: Duration = Duration::from_secs(2);
-/// Everybody has so long to be heard by a node that was held up. Longer than a report confirms anything: those that waited
-/// in this node's socket meanwhile seem to be new, and are not.
+/// After a stall, every member has this long to respond before it can be declared dead. This exceeds
+/// [`MAX_CONFIRMATION_AGE`], because old reports that were queued in the socket during the stall look new.
 const HEARD_AGAIN: Duration = Duration::from_millis(3_500);
 
-/// A claim of ownership, the better the greater: its bytes grow, its node is not suspected, its generation, whose.
+/// The rank of an ownership claim, where greater is better. The fields are: the stream is flowing and the node is
+/// alive, either of those is true, the claim's generation, and the node ID.
 type Claim<'a> = (bool, bool, u64, &'a NodeId);
 
 #[derive(Debug, Clone)]
@@ -218,30 +223,31 @@ pub struct Fleet {
     others: BTreeMap<NodeId, Member>,
     me: Member,
     dead_after: Duration,
-    /// The registry misses all nodes of this role.
+    /// A role whose nodes are all missing according to the registry.
     missed: Option<Role>,
     passed: Mono,
     version: u64,
 }
 
 impl Fleet {
-    /// `me`: this node.
+    /// Creates a fleet that contains only this node, `me`.
     pub fn new(me: NodeId, dead_after: Duration) -> Self {
         let me = Member::heard(Peer { alive: true, ..Peer::silent(me) }, Mono::default());
         Self { others: BTreeMap::new(), me, dead_after, missed: None, passed: Mono::default(), version: 0 }
     }
 
-    /// For this node to say what is new of itself.
+    /// Returns this node's own record so that it can be updated.
     pub const fn me_mut(&mut self) -> &mut Member {
         &mut self.me
     }
 
-    /// The registry's word on a role counts as that of another node: it gave this one the lease that nodes of the role would hold.
+    /// Sets the role whose nodes are all missing. The registry has granted this node that role's lease, which counts as
+    /// a second confirmation that those nodes are dead.
     pub const fn miss(&mut self, role: Option<Role>) {
         self.missed = role;
     }
 
-    /// Takes all peers as gossip knows them now. One that gossip has forgotten is forgotten here too.
+    /// Replaces all peers with their current gossiped state. Peers that gossip has forgotten are removed.
     pub fn update(&mut self, now: Mono, peers: Vec<Peer>) -> Vec<Change> {
         self.version += 1;
         self.forgive_what_was_missed(now);
@@ -249,7 +255,8 @@ impl Fleet {
         let mut changes = Vec::new();
         for peer in peers {
             let old = before.remove(&peer.node);
-            // Others tell of a node before it is heard itself: until then it is a suspect, and fell silent for nobody.
+            // Other nodes can report a peer before this node has contact with it. Such a peer starts as a suspect,
+            // without a `Suspected` change.
             let unheard = (Liveness::Suspect, Some(now));
             let first = if peer.alive { (Liveness::Alive, None) } else { unheard };
             let sampled = |load: &Option<LoadReport>| load.as_ref().map(|load| load.sampled);
@@ -272,7 +279,7 @@ impl Fleet {
         changes
     }
 
-    /// Suspects that were silent for long, as another node confirms, are dead.
+    /// Declares suspects dead once they have been unresponsive for long enough and another node confirms it.
     pub fn pass_time(&mut self, now: Mono) -> Vec<Change> {
         self.forgive_what_was_missed(now);
         let nobody_to_ask = self.others.len() < 2;
@@ -298,13 +305,14 @@ impl Fleet {
         changes
     }
 
-    /// Nodes that are not heard now. Of one that was never heard here there is nothing to tell for a while: it may be on its
-    /// way. For good it must not go untold: where all that had heard it have started anew, nobody else confirms its death.
+    /// Returns the nodes that this node reports as suspected. A node that was never seen is left out at first, because
+    /// it may still be starting. It must be reported eventually, or its death could never be confirmed after all nodes
+    /// that had seen it restart.
     pub fn silent(&self) -> impl Iterator<Item = &NodeId> {
         self.others.values().filter(|member| member.is_told).map(|member| &member.peer.node)
     }
 
-    /// What passed while this node was held up is nobody's silence.
+    /// Excludes the time during which this process was stalled from each member's unresponsive time.
     fn forgive_what_was_missed(&mut self, now: Mono) {
         let missed = now.since(self.passed);
         self.passed = self.passed.max(now);
@@ -317,17 +325,17 @@ impl Fleet {
         }
     }
 
-    /// Another one whenever something about a member may have changed.
+    /// Returns a counter that changes whenever any member may have changed.
     pub const fn version(&self) -> u64 {
         self.version
     }
 
-    /// All nodes but this one, in order of their ids.
+    /// Returns all nodes except this one, sorted by ID.
     pub fn others(&self) -> impl Iterator<Item = &Member> {
         self.others.values()
     }
 
-    /// All nodes, this one among them, in order of their ids.
+    /// Returns all nodes including this one, sorted by ID.
     pub fn everyone(&self) -> impl Iterator<Item = &Member> {
         let me = &self.me.peer.node;
         let before = self.others.range::<NodeId, _>((Bound::Unbounded, Bound::Excluded(me)));
@@ -335,17 +343,17 @@ impl Fleet {
         before.map(|(_, member)| member).chain([&self.me]).chain(after.map(|(_, member)| member))
     }
 
-    /// Those of [`Fleet::others`] that are heard.
+    /// Returns the live nodes, excluding this one.
     pub fn others_alive(&self) -> impl Iterator<Item = &Member> {
         self.others().filter(|member| member.is_alive())
     }
 
-    /// Those of [`Fleet::everyone`] that are heard, as this node always is.
+    /// Returns the live nodes, including this one.
     pub fn everyone_alive(&self) -> impl Iterator<Item = &Member> {
         self.everyone().filter(|member| member.is_alive())
     }
 
-    /// Those of [`Fleet::everyone`] that have this role, alive or not.
+    /// Returns all nodes with this role, including this node and nodes that are not alive.
     pub fn everyone_of(&self, role: Role) -> impl Iterator<Item = &Member> {
         self.everyone().filter(move |member| member.is_of(role))
     }
@@ -358,30 +366,31 @@ impl Fleet {
         &self.me
     }
 
-    /// Anybody, this node too.
+    /// Looks up a member, which may be this node.
     pub fn get(&self, node: &NodeId) -> Option<&Member> {
         if *node == self.me.peer.node { Some(&self.me) } else { self.others.get(node) }
     }
 
-    /// Those that could take over from this node, were it of this role; in order of their ids.
+    /// Returns the other nodes with this role that are in service and could take over connections, sorted by ID.
     pub fn others_serving(&self, role: Role) -> impl Iterator<Item = &Member> {
         self.others().filter(move |m| m.serves(role))
     }
 
-    /// The first node in the order that lives speaks for the dead: whether that is this one.
+    /// Whether this node has the lowest ID among the live nodes. That node reports on behalf of dead nodes.
     pub fn speaks_for_the_dead(&self) -> bool {
         !self.others_alive().any(|m| m.peer.node < self.me.peer.node)
     }
 
-    /// Where each stream is to be had, never here: one claim each, the best.
+    /// Returns the owner of each stream, considering only other nodes.
     ///
-    /// A claim whose bytes are growing wins, then that of the highest generation; clocks are never compared. What grew at a node that is
-    /// suspected counts no more than what has just come to another one.
+    /// A claim whose stream is flowing wins, and then the claim with the highest generation. Clocks are never compared.
+    /// A stream that was flowing on a suspected node ranks the same as one that has just become ready on a live node.
     pub fn owners(&self) -> BTreeMap<&StreamName, &Member> {
         self.best_claims(|member| member.liveness != Liveness::Dead)
     }
 
-    /// The same with those that dead nodes had last and nobody else has: it may be that only the agent there is away.
+    /// Like [`Fleet::owners`], but falls back to a dead node for streams that no other node owns. That node's MediaMTX
+    /// may still be running without its agent.
     pub fn last_owners(&self) -> BTreeMap<&StreamName, &Member> {
         let mut owners = self.best_claims(|member| member.liveness == Liveness::Dead);
         owners.extend(self.owners());

@@ -1,14 +1,13 @@
-//! From the size that a plan wants to calls to the cloud, and back from the cloud's listing to nodes that launch.
+//! Turns the size in a plan into cloud calls, and reports the instances that are still launching back to the engine.
 //!
-//! - What is asked for is absolute: the instances there are, those on their way, and those that are missing. It is never
-//!   lower than what is desired already, so a call that comes twice, or late, does no harm, and a successor that knows
-//!   nothing of it decides anew.
-//! - An instance that leaves, or does not serve as it should, still has its place in the group: the plan's size comes on
-//!   top of it. One that launches counts for the plan as soon as it is asked for, whether its agent speaks yet or not.
-//! - More instances than were asked for are no reason to ask for more: only what is *missing* raises the number.
-//! - A call that changes something is made while the lease outlasts it, and once the registry has said that its term is the
-//!   latest: an orchestrator that was cut off, or held up, asks for nothing and ends nothing.
-//! - A listing that failed changes nothing: what was seen last stays, and nothing is asked for on it.
+//! - The requested size is absolute: existing instances, plus launching ones, plus missing ones. It is never lower than
+//!   the group's current desired size, so duplicate or late calls are harmless and a new orchestrator needs no history.
+//! - A draining or unhealthy instance still occupies a slot in the group, so it is added to the plan's size. A
+//!   launching instance counts towards the plan as soon as it is requested, even before its agent joins.
+//! - Only *missing* capacity raises the requested size. Having more instances than requested does not.
+//! - A call that changes the group requires a lease that outlasts the call, and confirmation from the registry that the
+//!   term is the latest. A partitioned or stalled orchestrator therefore launches and terminates nothing.
+//! - If listing the group fails, the previous listing is kept, but nothing is requested based on it.
 
 mod counting;
 mod launches;
@@ -29,49 +28,53 @@ pub use launches::LaunchTimes;
 use launches::Launches;
 use outgoing::Outgoing;
 
-/// A listing is good enough to grow on for so long; an older one is made anew first, and decided on again.
+/// The maximum age of a listing on which growth is based. An older listing is refreshed first, and the decision is made
+/// again.
 const FRESH: Duration = Duration::from_secs(2);
 
-/// So long before a window that may end in growth, a listing is made that will be fresh then: a cloud takes its time.
+/// The group is listed this long before a scale-up window ends, so that a fresh listing is ready despite the cloud's
+/// latency.
 const AHEAD: Duration = Duration::from_secs(1);
 
-/// What was wanted so long ago is not wanted any more: whoever decides falls silent.
+/// A goal expires after this long, in case the orchestrator has stopped making decisions.
 const GOAL_HOLDS: Duration = Duration::from_secs(2);
 
-/// A listing that is so much later than it was due is not acted on.
+/// The last listing is no longer used once the next one is overdue by this long.
 const LISTED_WITHIN: Duration = Duration::from_secs(5);
 
-/// After a failure; doubled by each further one up to the last. A refusal is not repeated soon.
+/// The delay after the first failure. It doubles with each failure, up to `MAX_BACKOFF`. After a refusal, the delay is
+/// at least `REFUSAL_BACKOFF`.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 const AFTER_REFUSAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GrowthSettings {
-    /// The orchestrator lists its group so often; 5 s.
+    /// How often the orchestrator lists its group. The default is 5 s.
     pub poll_every: Duration,
-    /// An instance that was asked for counts as launching for so long; 10 min.
+    /// How long a requested instance counts as launching. The default is 10 minutes.
     pub boot_deadline: Duration,
 }
 
-/// What allows this node to act on the cloud.
+/// This node's authorization to change the cloud group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mandate {
-    /// It holds the lease: of this term, until then on its own clock.
+    /// The node holds the lease with this token. `until` is its expiry on the node's own clock.
     Term { token: Token, until: Mono },
-    /// Redis is away, and this node alone may let the cluster grow.
+    /// Redis is unreachable, and this node is the only one that may grow the cluster.
     GrowOnly,
 }
 
-/// A member of the role, as the last decision saw it; every one that gossip knows, also those that are gone.
+/// A member of the role at the time of the last decision. Every member known to gossip has one, including dead and
+/// drained members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seat {
     pub instance: Option<InstanceId>,
-    /// It is among the nodes that the plan's size counts.
+    /// Whether the member counts towards the plan's size.
     pub counted: bool,
     pub serves: bool,
     pub has_readers: bool,
-    /// It has left service.
+    /// Whether the member has left service.
     pub is_drained: bool,
 }
 
@@ -89,34 +92,35 @@ impl Seat {
     }
 }
 
-/// What a decision wants, with what it was made from.
+/// The target size from one decision, and the state on which it was based.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Goal {
-    /// Nodes that are to serve or to launch.
+    /// The desired number of serving and launching nodes.
     pub size: u32,
-    /// What the load asks for by itself; the size is above it until a window has agreed to less.
+    /// The number of nodes that the load alone requires. `size` stays higher until the down window has passed.
     pub load_wants: u32,
     pub seats: Vec<Seat>,
-    /// More will be wanted then, if the load stays as it is.
+    /// The time until the engine will request more nodes, if the load stays the same.
     pub agrees_in: Option<Duration>,
     pub decided: Mono,
-    /// [`Growing::listing`] when it was decided. On another one it says nothing: what launched then may be a node by now, and
-    /// would be missed twice or counted twice.
+    /// The value of [`GroupScaler::listing`] when the decision was made. The goal is invalid for any other listing,
+    /// because an instance may have joined in between and would be counted twice or not at all.
     pub listing: Option<u64>,
 }
 
-/// What is to be done outside.
+/// A request that the caller must execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ask {
     Cloud(CloudAsk),
-    /// Whether the registry has this term for the latest of the role; [`Growing::term_checked`] takes the answer.
+    /// Asks the registry whether this term is still the role's latest. Pass the response to
+    /// [`GroupScaler::term_checked`].
     CheckTerm {
         number: u64,
         token: Token,
     },
 }
 
-/// Of the whole group.
+/// A complete listing of the group, with its time and sequence number.
 #[derive(Debug)]
 struct Listing {
     group: Group,
@@ -124,12 +128,14 @@ struct Listing {
     number: u64,
 }
 
+/// Keeps one role's cloud group at the size that the orchestrator decides, and terminates instances that must be
+/// replaced.
 #[derive(Debug)]
 pub struct Growing {
     role: Role,
     settings: GrowthSettings,
     mandate: Option<Mandate>,
-    /// The registry knows a later term than this one.
+    /// A token that the registry has reported as superseded.
     fenced: Option<Token>,
     term: TermCheck,
     goal: Option<Goal>,
@@ -137,16 +143,16 @@ pub struct Growing {
     listings: u64,
     next_listing: Mono,
     listing_failures: u32,
-    /// More are desired than are there, since then.
+    /// Since when the group has had fewer instances than its desired size.
     short_since: Option<Mono>,
     pause_until: Mono,
     failures: u32,
-    /// Why the cloud does not do as wanted, and why the registry did not answer the last time.
+    /// The latest cloud problem. `registry` holds the latest registry failure.
     problem: Option<Note>,
     registry: Option<Note>,
     launches: Launches,
     outgoing: Outgoing,
-    /// Machines of drained nodes, and since when.
+    /// The instances of drained nodes, each with the time when it was first seen drained.
     drained: BTreeMap<InstanceId, Mono>,
 }
 
@@ -174,8 +180,8 @@ impl Growing {
         }
     }
 
-    /// What the decision just made wants; `None` while nothing may be done (a pause, a trial run). It is to be given anew
-    /// with every decision, and is forgotten soon after the last one.
+    /// Sets the goal from the latest decision, or `None` if the role is paused or in a dry run. Call this after every
+    /// decision, because a goal expires quickly.
     pub fn aim(&mut self, goal: Option<Goal>) {
         if let Some(goal) = &goal {
             if self.listed.is_some() {
@@ -187,13 +193,13 @@ impl Growing {
         self.goal = goal;
     }
 
-    /// Dead or hopeless instances that others are to take the place of.
+    /// Sets the instances to replace, because they are dead or have asked to be replaced.
     pub fn replace(&mut self, instances: BTreeSet<InstanceId>) {
         let wanted = self.goal.as_ref().map_or(u32::MAX, |goal| goal.size.saturating_sub(self.places_held()));
         self.outgoing.set(instances, wanted);
     }
 
-    /// The newest complete listing, while it is fresh enough to act on, and this node may act.
+    /// Returns the newest complete listing, if it is recent enough and this node is authorized to act.
     pub fn group(&self, now: Mono) -> Option<&Group> {
         self.mandate?;
         self.fresh_listing(now).map(|listing| &listing.group)
@@ -204,12 +210,13 @@ impl Growing {
         self.listed.as_ref().filter(is_fresh)
     }
 
-    /// The number of the newest complete listing: what was decided before it says nothing of it.
+    /// Returns the sequence number of the newest complete listing. Goals decided before that listing do not apply to
+    /// it.
     pub fn listing(&self) -> Option<u64> {
         self.listed.as_ref().map(|listing| listing.number)
     }
 
-    /// One turn, with what this node may do now.
+    /// Advances the time, updates this node's authorization, and returns the requests that are due.
     pub fn pass_time(&mut self, now: Mono, mandate: Option<Mandate>, calls: &mut Calls) -> Vec<Ask> {
         self.take_mandate(now, mandate, calls);
         let Some(mandate) = self.mandate else { return Vec::new() };
@@ -222,17 +229,18 @@ impl Growing {
         asks
     }
 
-    /// The answer to a call for [`Asker::Growing`] or [`Asker::Replacing`].
+    /// Handles the response to a call made for [`Caller::ScaleUp`] or [`Caller::Replacing`].
     pub fn answered(&mut self, now: Mono, call: CloudCall, answer: Result<CloudAnswer, CloudError>) {
         match (call, answer) {
             (CloudCall::Describe, Ok(CloudAnswer::Group(group))) => return self.listed(now, group),
             (CloudCall::Describe, Ok(CloudAnswer::Done)) => {
-                return self.not_listed(now, CloudError::Failed("it answers without a listing".to_owned()));
+                return self.not_listed(now, CloudError::Failed("the response contains no instance listing".to_owned()));
             }
             (CloudCall::Describe, Err(error)) => return self.not_listed(now, error),
             (CloudCall::End { instance, .. }, answer) => {
                 self.outgoing.answered(now, instance, answer.err());
-                // One that is kept holds no place for another any more: what was decided before that says nothing.
+                // If the cloud refused, the instance no longer reserves a slot for its replacement. Invalidate the
+                // goal, which assumed that it did.
                 self.goal.iter_mut().for_each(|goal| goal.listing = None);
             }
             (CloudCall::SetDesired { desired }, Ok(_)) => {
@@ -248,11 +256,11 @@ impl Growing {
                 self.problem = Some(Note::CloudFailed(error));
             }
         }
-        // Also after a failure: it may have been carried out.
+        // List the group again even after a failure, because the call may have taken effect.
         self.next_listing = now;
     }
 
-    /// The answer to [`Ask::CheckTerm`]. One that nobody waits for changes nothing.
+    /// Handles the response to [`ScalerRequest::CheckTerm`]. Responses to abandoned checks are ignored.
     pub fn term_checked(&mut self, now: Mono, number: u64, answer: FencedAnswer) {
         if !self.term.answered(now, number, &answer) {
             return;
@@ -270,18 +278,18 @@ impl Growing {
         }
     }
 
-    /// From launch to service, as seen of this group's last launches; `None` before the first.
+    /// Returns the typical time from launch to service for recent launches, or `None` if none has been measured.
     pub fn lead(&self) -> Option<Duration> {
         self.launches.lead()
     }
 
-    /// Launches that have come further since this was asked last.
+    /// Returns the launches that have progressed since the last call.
     pub fn take_launched(&mut self) -> Vec<LaunchTimes> {
         self.launches.take_news()
     }
 
-    /// Why the cloud would not let this instance end; such a node is not to be drained. `None` where it would, or where
-    /// it is not known.
+    /// Returns the reason why the cloud would refuse to terminate this instance, in which case its node must not be
+    /// drained. Returns `None` if termination is allowed or the instance is unknown.
     pub fn keeps(&self, instance: &InstanceId) -> Option<String> {
         let group = &self.listed.as_ref()?.group;
         let instance = group.instance(instance)?;
@@ -289,23 +297,23 @@ impl Growing {
             return Some(why.clone());
         }
         if instance.protected {
-            return Some("the cloud protects it".to_owned());
+            return Some("the instance is protected from termination".to_owned());
         }
-        // Those on their way out take one off each, which the listing may not show yet.
+        // Each instance that is leaving will decrement the desired size, which the listing may not show yet.
         let leaving = self.goal.iter().flat_map(|goal| &goal.seats).filter(|seat| !seat.counted);
         let others = leaving.filter_map(|seat| seat.instance.as_ref()).filter(|leaving| **leaving != instance.id);
         let going = others.filter(|leaving| group.instance(leaving).is_some_and(Instance::counts)).count() as u32;
         let left = group.desired.saturating_sub(going);
-        (left <= group.min).then(|| format!("the group has {left} desired, and that is its least"))
+        (left <= group.min).then(|| format!("the group's desired size is {left}, which is its minimum"))
     }
 
-    /// Whether the cloud lets this instance go at no size of its group.
+    /// Whether the cloud would refuse to terminate this instance regardless of the group's size.
     pub fn protects(&self, instance: &InstanceId) -> bool {
         let group = self.listed.as_ref().map(|listing| &listing.group);
         group.is_some_and(|group| group.keeps.is_some() || group.instance(instance).is_some_and(|it| it.protected))
     }
 
-    /// What the cloud does not do as it was asked.
+    /// Returns notes that describe where the cloud group differs from what was requested.
     pub fn notes(&self, now: Mono) -> Vec<Note> {
         let problem = self.problem.as_ref().or(self.registry.as_ref()).or(self.outgoing.problem()).cloned();
         let Some(listing) = &self.listed else { return problem.into_iter().collect() };
@@ -340,7 +348,7 @@ impl Growing {
         self.mandate = mandate;
     }
 
-    /// More may be wanted in a moment, and the listing would be too old to grow on.
+    /// Whether the engine is about to request more nodes and the listing would be too old by then.
     fn would_be_stale(&self, now: Mono) -> bool {
         let (Some(goal), Some(listing)) = (&self.goal, &self.listed) else { return false };
         let left = goal.agrees_in.map(|wait| wait.saturating_sub(now.since(goal.decided)));
@@ -348,14 +356,14 @@ impl Growing {
         self.listing_failures == 0 && now.since(goal.decided) <= GOAL_HOLDS && left.is_some_and(stale)
     }
 
-    /// Asks for what is missing.
+    /// Requests the missing instances.
     fn grow(&mut self, now: Mono, mandate: Mandate, calls: &mut Calls) -> Option<Ask> {
         let listing = self.listed.as_ref()?;
         let goal = self.goal_on(now, listing);
         let desired = goal.and_then(|goal| self.wanted(now, &listing.group, goal));
         let is_settled = desired.is_none() && (goal.is_some() || self.goal.is_none());
         if is_settled && self.listing_failures == 0 {
-            // What failed is not wanted any more, or was done all the same.
+            // The failed request is no longer needed, or it took effect despite the error.
             self.problem = None;
         }
         let desired = desired?;
@@ -363,14 +371,14 @@ impl Growing {
             return None;
         }
         if now.since(listing.at) > FRESH {
-            // After a failure the pause before the next one holds.
+            // After a failed listing, wait for the backoff before listing again.
             let may = !calls.lists(Asker::Growing) && (self.listing_failures == 0 || now >= self.next_listing);
             return may.then(|| self.list(now, calls));
         }
         self.change(now, mandate, Asker::Growing, CloudCall::SetDesired { desired }, calls)
     }
 
-    /// One at a time, and never without a lease.
+    /// Terminates one instance that is due for replacement. This always requires a lease.
     fn end_one(&mut self, now: Mono, mandate: Mandate, calls: &mut Calls) -> Option<Ask> {
         let listing = self.fresh_listing(now).filter(|_| mandate != Mandate::GrowOnly)?;
         if calls.acts(Asker::Replacing) {
@@ -381,7 +389,7 @@ impl Growing {
         self.change(now, mandate, Asker::Replacing, CloudCall::End { instance, decrement }, calls)
     }
 
-    /// A call that changes something, or first the question whether it may.
+    /// Returns a call that changes the group, or the term check that must succeed first.
     fn change(&mut self, now: Mono, mandate: Mandate, by: Asker, call: CloudCall, calls: &mut Calls) -> Option<Ask> {
         let until = match mandate {
             Mandate::GrowOnly => None,

@@ -1,11 +1,11 @@
-//! Sizes the ingestion cluster: by cameras, then by inbound bandwidth. What its
-//! [`Orchestrator`](crate::Orchestrator) has for itself.
+//! The default scaling policy of the ingestion cluster, which its [`Orchestrator`](crate::Orchestrator) uses. The
+//! cluster is sized by the number of cameras and by inbound bandwidth.
 
 use std::time::Duration;
 
 use crate::engine::{Lead, Metric, MetricRule, Policy};
 
-/// One to ten nodes; down after five minutes below.
+/// Returns the default policy: 1 to 10 nodes, scaling down after five minutes of low load.
 pub fn policy() -> Policy {
     Policy {
         min: 1,
@@ -21,7 +21,7 @@ pub fn policy() -> Policy {
         shrink_step: 1,
         grow_step: None,
         spare: 0.0,
-        // Cameras come by installation, not by crowd: what is there is what is provided for.
+        // Cameras are installed gradually and do not arrive in crowds, so the forecast is disabled.
         lead: Lead {
             assumed: Duration::from_secs(90),
             lag: Duration::from_secs(2),

@@ -1,8 +1,11 @@
-//! The fleet as one node sees it, and the two orchestrators' policies over it. Pure.
+//! Fleet membership, leader election, camera placement and autoscaling for both roles. This crate does no I/O and reads
+//! no clock. The `node` crate passes in the time and the observations, and executes the returned requests.
 //!
-//! [`fleet_view`] turns gossip into who lives and who owns which stream, [`election`] says who decides for a role. An
-//! [`Orchestrator`] counts its cluster with the [`engine`] that both roles share; what it wants is a [`plan`], which
-//! [`plan_checker`] judges apart. [`simulation`] runs the same engine over weeks of virtual time.
+//! - [`fleet_view`] derives from gossip which nodes are alive and which node owns each stream.
+//! - [`election`] chooses the orchestrator of each role.
+//! - [`Orchestrator`] sizes its cluster with the [`engine`] and publishes the result as a [`plan`].
+//! - [`plan_checker`] verifies plans independently.
+//! - [`simulation`] runs the same engine over weeks of virtual time.
 
 pub mod fleet_view;
 
@@ -44,7 +47,7 @@ pub use note::Note;
 pub use orchestrator::{Manner, Orchestrator, Steered};
 pub use own_report::OwnReport;
 
-/// So many cases of a property; `PROPTEST_CASES` overrides.
+/// Returns a proptest configuration that runs `usual` cases, unless `PROPTEST_CASES` overrides the number.
 #[cfg(test)]
 fn cases(usual: u32) -> proptest::prelude::ProptestConfig {
     let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(usual);

@@ -1,13 +1,13 @@
-//! What a group wants of a machine that it launches or ends: an answer to its hook. This node's own machine only.
+//! Responds to the cloud group's lifecycle hooks for this node's own machine, at launch and at termination.
 //!
 //! ```text
-//!  launch   Wait, Wait .. until MediaMTX serves and the fleet is heard --> Continue: the balancers follow
-//!                      .. or not by the boot deadline -------------------> Abandon: ended, and replaced
-//!  end      Wait, Wait .. while the node drains -------------------------> Continue: the machine ends
+//!  launch   Wait, Wait .. until MediaMTX serves and a peer is reached ---> Continue: load balancers add it
+//!                      .. or not by the boot deadline -------------------> Abandon: terminated and replaced
+//!  end      Wait, Wait .. while the node drains -------------------------> Continue: the machine is terminated
 //! ```
-//! A word is said again until the group has taken it, or shows that an earlier one was: an answer may be lost, and a hook opens
-//! only some time after the group has decided (it waits for its balancers first). Nothing of it is on disk but the drain, so an
-//! agent that was killed goes on from that.
+//! Each action is repeated until the group accepts it or shows that the hook is complete. A response can be lost, and a
+//! hook opens only after the group has waited for its load balancers. Only the drain is saved to disk, so a restarted
+//! agent resumes from the drain's state.
 
 use std::time::Duration;
 
@@ -24,16 +24,16 @@ pub enum Hook {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Word {
-    /// There is progress: the group waits for one more time-out of the hook.
+    /// A heartbeat, which makes the group wait for another hook timeout.
     Wait,
     Continue,
-    /// Of a launch: the group ends the machine and launches another.
+    /// Fails the launch. The group terminates the machine and launches another.
     Abandon,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HookAsk {
-    /// Ties the answer to it.
+    /// Matches the response to this request.
     pub number: u64,
     pub hook: Hook,
     pub word: Word,
@@ -43,51 +43,52 @@ pub struct HookAsk {
 pub enum HookAnswer {
     /// The hook is not open yet.
     NotYet,
-    /// The group waits, and gives up when it hears nothing for so long.
+    /// The group is waiting, and gives up if it receives no heartbeat within this time.
     Waits(Duration),
-    /// It was answered, now or before, or there is none.
+    /// The hook is complete or does not exist.
     Over,
 }
 
-/// The machine is to go, whatever the fleet wants.
+/// Notice that the cloud will terminate this machine, regardless of the fleet's plans.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Farewell {
     pub why: String,
-    /// When it is gone at the latest, where that is known.
+    /// The latest time at which the machine will be terminated, if known.
     pub by: Option<UnixMillis>,
-    /// Its group ends it already, and nobody has to ask for that.
+    /// Whether the group is already terminating the instance, so that the node does not have to request it.
     pub by_group: bool,
 }
 
-/// What an answer depends on.
+/// The node state that determines the response to a hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Standing {
     pub state: NodeState,
-    /// Its MediaMTX serves, and it hears the fleet.
+    /// Whether MediaMTX is serving and the node has contact with the fleet.
     pub is_ready: bool,
-    /// From the agent's start.
+    /// How long the node has to become ready, measured from the agent's start.
     pub boot_deadline: Duration,
 }
 
-/// A hook that was not open is tried again so soon, and one that an answer was lost of.
+/// The retry delay for a hook that is not open yet.
 const NOT_YET: Duration = Duration::from_secs(5);
-/// Of the time after which a group gives up: a word that is lost is followed by another in time.
+/// The number of heartbeats per hook timeout. If one is lost, the next still arrives in time.
 const WORDS_PER_PATIENCE: u32 = 3;
-/// Throttled: the shortest time-out of a hook is 30 s, in which a word has to come through.
+/// The maximum backoff after a failed or throttled call. It is short because a hook's timeout can be as low as 30 s.
 const LONGEST_PAUSE: Duration = Duration::from_secs(3);
-/// The group has agreed that the machine ends; if it is still there after so long, it is asked again.
+/// If the machine is still running this long after the termination hook completed, the action is repeated.
 const STILL_HERE: Duration = Duration::from_secs(60);
 
-/// Silent until [`Lifecycle::see`] is called for the first time: only a cloud with hooks does that.
+/// The state of this machine's lifecycle hooks. It sends nothing until [`Lifecycle::update`] is first called, which
+/// happens only on clouds that have hooks.
 #[derive(Debug, Default)]
 pub struct Lifecycle {
     started: Option<Mono>,
     farewell: Option<Farewell>,
-    /// The deadline that the drain under way was told.
+    /// The deadline that was last passed to the current drain.
     hurried: Option<UnixMillis>,
     asked: u64,
     under_way: Option<(HookAsk, Mono)>,
-    /// What the group was told last, which need not be repeated before `next`.
+    /// The last action sent to the group. It is not repeated before `next`.
     said: Option<(Hook, Word)>,
     next: Mono,
     failures: u32,
@@ -95,7 +96,7 @@ pub struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// What is to become of the machine, each time that it changes, and once at the start.
+    /// Updates the termination notice. Call this once at startup and whenever the notice changes.
     pub fn see(&mut self, now: Mono, farewell: Option<Farewell>) {
         self.started.get_or_insert(now);
         self.farewell = farewell;
@@ -105,18 +106,19 @@ impl Lifecycle {
         self.farewell.as_ref()
     }
 
-    /// What the drain has to be told: that there is to be one, or that there is less time than it knew of. `None` within: as
-    /// much as it takes.
+    /// Returns the reason and the time limit if a drain must start, or if the current drain's deadline has moved
+    /// earlier. A time limit of `None` means that there is no deadline.
     pub fn news_for_drain(&mut self, wall: UnixMillis, state: NodeState) -> Option<(String, Option<Duration>)> {
         let farewell = self.farewell.as_ref()?;
         let is_sooner = farewell.by.is_some_and(|by| self.hurried.is_none_or(|known| by < known));
         let is_news = state == NodeState::Active || state == NodeState::Draining && is_sooner;
-        // One that is in service may have to wait until its drain begins, and one that is drained may drain once more.
+        // Remember the deadline only while draining. An active node may have to wait for its drain to start, and a
+        // drained node may drain again.
         self.hurried = farewell.by.filter(|_| state == NodeState::Draining);
         is_news.then(|| (farewell.why.clone(), farewell.by.map(|by| by.since(wall))))
     }
 
-    /// What the group is to be told now.
+    /// Returns the hook action to send now, if any.
     pub fn pass_time(&mut self, now: Mono, standing: Standing) -> Option<HookAsk> {
         if self.under_way.as_ref().is_some_and(|(_, at)| now.since(*at) > CALL_WITHIN * 2) {
             self.under_way = None;
@@ -180,7 +182,7 @@ mod tests {
         Some(Farewell { why: "its group ends it".into(), by, by_group: true })
     }
 
-    /// What is said at this time, and answered so at once.
+    /// Returns the action sent at `now`, and immediately completes it with `answer`.
     fn say(
         lifecycle: &mut Lifecycle,
         now: Mono,
@@ -208,8 +210,8 @@ mod tests {
         assert_eq!(say(&mut lifecycle, at(14), BOOTING, waits.clone()), None);
         assert_eq!(say(&mut lifecycle, at(15), BOOTING, waits), Some((Hook::Launch, Word::Wait)));
         let over = Ok(HookAnswer::Over);
-        assert_eq!(say(&mut lifecycle, at(16), READY, over.clone()), Some((Hook::Launch, Word::Continue)), "at once");
-        assert_eq!(say(&mut lifecycle, at(9_999), BOOTING, over), None, "whatever becomes of it later");
+        assert_eq!(say(&mut lifecycle, at(16), READY, over.clone()), Some((Hook::Launch, Word::Continue)), "sent immediately");
+        assert_eq!(say(&mut lifecycle, at(9_999), BOOTING, over), None, "a completed launch is never reopened");
     }
 
     #[test]
@@ -234,9 +236,9 @@ mod tests {
         let failed = || Err(CloudError::Throttled("Rate exceeded".into()));
         assert_eq!(say(&mut lifecycle, at(12), DRAINED, failed()), end(Word::Continue));
         assert_eq!(say(&mut lifecycle, at(13), DRAINED, failed()), end(Word::Continue));
-        assert_eq!(say(&mut lifecycle, at(14), DRAINED, failed()), None, "a longer pause");
-        let lost = lifecycle.pass_time(at(15), DRAINED).expect("after it");
-        assert_eq!(lifecycle.pass_time(at(20), DRAINED), None, "one at a time");
+        assert_eq!(say(&mut lifecycle, at(14), DRAINED, failed()), None, "the backoff grows");
+        let lost = lifecycle.pass_time(at(15), DRAINED).expect("retry after the backoff");
+        assert_eq!(lifecycle.pass_time(at(20), DRAINED), None, "only one request is in flight");
         assert_eq!(say(&mut lifecycle, at(22), DRAINED, Ok(HookAnswer::Over)), end(Word::Continue));
         lifecycle.answered(at(23), lost.number, &failed());
         assert_eq!(lifecycle.pass_time(at(60), DRAINED), None);
@@ -249,7 +251,7 @@ mod tests {
         lifecycle.see(at(0), None);
         assert_eq!(lifecycle.news_for_drain(wall, NodeState::Active), None);
         lifecycle.see(at(1), ended_by_group(None));
-        let (_, left) = lifecycle.news_for_drain(wall, NodeState::Active).expect("it has to leave");
+        let (_, left) = lifecycle.news_for_drain(wall, NodeState::Active).expect("the node must drain");
         assert_eq!((left, lifecycle.news_for_drain(wall, NodeState::Draining)), (None, None));
         lifecycle.see(at(2), ended_by_group(Some(UnixMillis(1_120_000))));
         let (_, left) = lifecycle.news_for_drain(wall, NodeState::Draining).expect("a spot notice");

@@ -1,12 +1,12 @@
-//! What many parts remember, here and in the node: what they said last, when they did something last, since when something is so,
-//! and how often it failed.
+//! Small helpers for tracking state over time: change detection, rate limiting, the start times of conditions, and
+//! retry backoff. The `node` crate uses them too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mtxfleet_wire::Mono;
 
-/// Takes `new` into `said` and tells whether that is news.
+/// Stores `new` in `last` and returns whether it differs from the previous value.
 pub fn is_news<T: PartialEq + Clone>(said: &mut Option<T>, new: &T) -> bool {
     if said.as_ref() == Some(new) {
         return false;
@@ -15,7 +15,8 @@ pub fn is_news<T: PartialEq + Clone>(said: &mut Option<T>, new: &T) -> bool {
     true
 }
 
-/// True the first time, and whenever `pause` has passed since it was; `last` is `now` then.
+/// Returns true on the first call, and whenever `pause` has elapsed since it last returned true. In those cases it sets
+/// `last` to `now`.
 pub fn is_due(last: &mut Option<Mono>, now: Mono, pause: Duration) -> bool {
     let is_due = last.is_none_or(|last| now.since(last) >= pause);
     if is_due {
@@ -24,7 +25,8 @@ pub fn is_due(last: &mut Option<Mono>, now: Mono, pause: Duration) -> bool {
     is_due
 }
 
-/// All that are `there` now, each with the time since which it has been without a break, as `before` has it.
+/// Maps each key in `present` to the time since which it has been continuously present. Keys that are not in `before`
+/// start at `now`.
 pub fn since_when<K: Ord>(before: &BTreeMap<K, Mono>, now: Mono, there: impl Iterator<Item = K>) -> BTreeMap<K, Mono> {
     let with_time = |key| {
         let since = before.get(&key).copied().unwrap_or(now);
@@ -33,7 +35,7 @@ pub fn since_when<K: Ord>(before: &BTreeMap<K, Mono>, now: Mono, there: impl Ite
     there.map(with_time).collect()
 }
 
-/// The pause after a failure: `first`, doubled for each of the `failures` before it, up to `longest`.
+/// Returns the exponential backoff delay. It is `first`, doubled for each earlier failure, up to `longest`.
 pub fn back_off(first: Duration, longest: Duration, failures: u32) -> Duration {
     (first * 2_u32.pow(failures.min(10))).min(longest)
 }

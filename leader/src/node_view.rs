@@ -1,21 +1,22 @@
-//! A member of the fleet as the engine counts it.
+//! Converts a fleet member into the [`NodeView`] that the scaling engine uses. This is where gossiped state is
+//! classified as serving, launching, draining or unhealthy.
 
 use mtxfleet_wire::{InstanceId, Liveness, LoadReport, Mono, NodeId, NodeState, Phase, Role, ServerHealth};
 
 use crate::engine::{Condition, Metric, MetricRule, NodeView};
 use crate::fleet_view::Member;
 
-/// A member as an orchestrator takes it, which may know more of it than gossip.
+/// A member together with the orchestrator's assessment of it, which can override the liveness from gossip.
 #[derive(Debug, Clone, Copy)]
 pub struct Assessed<'a> {
     pub member: &'a Member,
     pub liveness: Liveness,
-    /// Its figures are of now. Those that are not are unknown.
+    /// Whether the member's metrics are current. Stale metrics are treated as unknown.
     pub is_fresh: bool,
 }
 
 impl<'a> Assessed<'a> {
-    /// As gossip has it; `now` tells how old its figures are.
+    /// Assesses a member from gossip alone. `now` determines whether its metrics are current.
     pub fn new(member: &'a Member, now: Mono) -> Self {
         Self { member, liveness: member.liveness, is_fresh: member.is_fresh(now) }
     }
@@ -33,7 +34,8 @@ impl<'a> Assessed<'a> {
     }
 }
 
-/// So many cameras or readers are one node's: by `rules`, or else as is usual for the role.
+/// Returns the role's main metric (cameras or readers) and one node's capacity for it. The capacity comes from `rules`,
+/// or from the role's default policy.
 pub fn full_at(role: Role, rules: &[MetricRule]) -> (Metric, f64) {
     let (usual, metric) = match role {
         Role::Ingestion => (crate::ingestion_orchestrator::policy(), Metric::Cameras),
@@ -43,8 +45,9 @@ pub fn full_at(role: Role, rules: &[MetricRule]) -> (Metric, f64) {
     (metric, rule.map_or(f64::INFINITY, |rule| rule.per_node))
 }
 
-/// `None` for a node of the other role, or one that is gone. Nodes that say nothing of themselves yet are launching. What no
-/// report says (who orchestrates, whom the cloud keeps, who is to be replaced) is for the caller to add.
+/// Returns the engine's view of a member, or `None` if it is dead, is offline or has the other role. A member without a
+/// load report counts as launching. The caller must set the flags that gossip does not carry: `orchestrating`,
+/// `outdated` and cloud protection.
 pub(crate) fn node(role: Role, seen: Assessed<'_>, metrics: &[MetricRule]) -> Option<NodeView> {
     let peer = &seen.member.peer;
     let facts = peer.facts.as_ref().filter(|facts| facts.role == role)?;
@@ -55,7 +58,7 @@ pub(crate) fn node(role: Role, seen: Assessed<'_>, metrics: &[MetricRule]) -> Op
     }
     let condition = match load {
         Some(load) if load.state == NodeState::Draining => {
-            // One that would not hear of it is not cancelled.
+            // An unresponsive node would not receive the cancellation.
             let hears = seen.liveness == Liveness::Alive;
             let cancellable = hears && peer.drain.as_ref().is_none_or(|drain| drain.phase != Phase::Cleanup);
             Condition::Draining { cancellable }
@@ -66,7 +69,7 @@ pub(crate) fn node(role: Role, seen: Assessed<'_>, metrics: &[MetricRule]) -> Op
             _ if load.is_broken() => Condition::Unhealthy,
             ServerHealth::Unknown => Condition::Launching,
             ServerHealth::Up => Condition::Serving,
-            // Its agent was there first.
+            // The agent started before MediaMTX, which is still starting.
             _ if load.health.as_ref().is_some_and(|health| health.starting) => Condition::Launching,
             ServerHealth::Away(_) | ServerHealth::Odd(_) => Condition::Unhealthy,
         },
@@ -88,7 +91,7 @@ pub(crate) fn node(role: Role, seen: Assessed<'_>, metrics: &[MetricRule]) -> Op
 }
 
 impl Metric {
-    /// What a node says that it carries. `None` where it does not know: half of a sum is no figure.
+    /// Reads this metric from a load report. Returns `None` if the metric, or any part of its sum, is unknown.
     pub fn of(self, load: &LoadReport) -> Option<f64> {
         match self {
             Self::Cameras => load.cameras.map(f64::from),
@@ -113,10 +116,10 @@ mod tests {
     const TOKEN: Token = Token { epoch: 1, run: RunId(1) };
 
     fn orchestrator(role: Role, policy: Policy) -> Orchestrator {
-        Orchestrator::new(role, policy).expect("good")
+        Orchestrator::new(role, policy).expect("valid policy")
     }
 
-    /// Taken to be fresh.
+    /// Assesses all members as having current metrics.
     fn seen(fleet: &[Member]) -> impl Iterator<Item = Assessed<'_>> {
         fleet.iter().map(|member| Assessed::new(member, Mono::default()))
     }
@@ -147,7 +150,7 @@ mod tests {
         let mut distribution = orchestrator(Role::Distribution, distribution_orchestrator::policy());
         let seen = steer(&mut distribution, 0, &fleet).decision.inputs;
         assert_eq!((seen.serving, seen.draining, seen.unhealthy, seen.launching), (1, 1, 2, 1));
-        assert_eq!(seen.cancellable, 0, "a drain that no plan ordered is not for the orchestrator to cancel");
+        assert_eq!(seen.cancellable, 0, "the orchestrator cannot cancel a drain that no plan requested");
         assert_eq!((seen.loads[&Metric::Readers].known, seen.loads[&Metric::Readers].missing), (80.0, 0));
         let mut ingestion = orchestrator(Role::Ingestion, ingestion_orchestrator::policy());
         let seen = steer(&mut ingestion, 0, &fleet).decision.inputs;
@@ -174,14 +177,14 @@ mod tests {
         let mut outcome = |at: u64, fleet: &[Member]| steer(&mut orchestrator, at, fleet).decision.outcome;
         assert_eq!(outcome(0, &fleet), Outcome::Nothing);
         fleet[1].liveness = Liveness::Suspect;
-        assert_eq!(outcome(1, &fleet), Outcome::Nothing, "it may be back in a moment");
+        assert_eq!(outcome(1, &fleet), Outcome::Nothing, "the node may recover shortly");
         fleet[1].liveness = Liveness::Alive;
         assert_eq!(outcome(2, &fleet), Outcome::Nothing);
         fleet[1].peer.load.as_mut().expect("set").server = ServerHealth::Away("refused".into());
-        assert!((3..18).all(|at| outcome(at, &fleet) == Outcome::Nothing), "its MediaMTX may be started again");
+        assert!((3..18).all(|at| outcome(at, &fleet) == Outcome::Nothing), "MediaMTX may be restarting");
         assert_eq!(outcome(18, &fleet), Outcome::Grow { cancel: 0, launch: 1 });
         fleet[1].liveness = Liveness::Dead;
-        assert_eq!(outcome(19, &fleet), Outcome::Grow { cancel: 0, launch: 1 }, "the dead are not in doubt");
+        assert_eq!(outcome(19, &fleet), Outcome::Grow { cancel: 0, launch: 1 }, "dead nodes get no grace period");
     }
 
     #[test]
@@ -193,10 +196,10 @@ mod tests {
         load.server = ServerHealth::Away("refused".into());
         load.health = Some(HealthReport { starting: true, ..HealthReport::default() });
         let mut outcome = |at: u64, fleet: &[Member]| steer(&mut orchestrator, at, fleet).decision.outcome;
-        assert!((0..100).all(|at| outcome(at, &fleet) == Outcome::Nothing), "no second is launched beside it");
+        assert!((0..100).all(|at| outcome(at, &fleet) == Outcome::Nothing), "no second node is launched");
         let health = HealthReport { ills: vec![Ill::Server], ..HealthReport::default() };
         fleet[1].peer.load.as_mut().expect("set").health = Some(health);
-        assert!((100..115).all(|at| outcome(at, &fleet) == Outcome::Nothing), "it may be started again");
+        assert!((100..115).all(|at| outcome(at, &fleet) == Outcome::Nothing), "MediaMTX may be restarting");
         assert_eq!(outcome(115, &fleet), Outcome::Grow { cancel: 0, launch: 1 });
     }
 
@@ -211,11 +214,11 @@ mod tests {
         fleet[2].peer.load.as_mut().expect("set").viewers = None;
         assert_eq!(outcome(&fleet, 0), None);
         fleet[2].peer.load.as_mut().expect("set").viewers = Some(4);
-        let steered = outcome(&fleet, 660).expect("ten minutes below");
+        let steered = outcome(&fleet, 660).expect("a decision after ten minutes of low load");
         assert_eq!(steered.decision.outcome, Outcome::Shrink { drain: 1 });
-        let plan = steered.plan.expect("a new wish");
+        let plan = steered.plan.expect("a new plan");
         assert_eq!((plan.size, plan.drains.len()), (2, 1));
-        assert!(plan.drains.keys().all(|node| node.as_str() == "d3"), "the fewest to move: {plan:?}");
+        assert!(plan.drains.keys().all(|node| node.as_str() == "d3"), "d3 has the fewest readers to move: {plan:?}");
     }
 
     #[test]
@@ -245,10 +248,10 @@ mod tests {
             (from..from + 700).step_by(5).filter_map(|at| steer(orchestrator, at, fleet).plan).last()
         };
         let named = |plan: &crate::plan::Plan| plan.drains.keys().map(ToString::to_string).collect::<Vec<_>>();
-        let first = plans(&mut orchestrator, &fleet, 0).expect("ten minutes below");
+        let first = plans(&mut orchestrator, &fleet, 0).expect("a plan after ten minutes of low load");
         assert_eq!(named(&first), ["d1"]);
         fleet[0].peer.load.as_mut().expect("set").declines = Some("an operator put it back".into());
-        let second = plans(&mut orchestrator, &fleet, 700).expect("another wish");
+        let second = plans(&mut orchestrator, &fleet, 700).expect("a new plan");
         assert_eq!(named(&second), ["d2"]);
     }
 
@@ -261,15 +264,15 @@ mod tests {
             orchestrator.steer(Mono(Duration::from_secs(at)), UnixMillis(0), TOKEN, &nodes, None, Manner::Hold)
         };
         let mut steered = hold(&fleet, 0);
-        assert_eq!(steered.plan.expect("the first").size, 3);
+        assert_eq!(steered.plan.expect("the first plan").size, 3);
         for at in (5..700).step_by(5) {
             steered = hold(&fleet, at);
             assert_eq!(steered.plan, None);
         }
         assert_eq!(steered.decision.outcome, Outcome::Shrink { drain: 1 });
-        assert_eq!(steered.victims.len(), 1, "whom it would have been");
+        assert_eq!(steered.victims.len(), 1, "the node that would have been drained");
         fleet[2].liveness = Liveness::Dead;
-        let plan = hold(&fleet, 705).plan.expect("one less");
+        let plan = hold(&fleet, 705).plan.expect("a plan with one node fewer");
         assert_eq!((plan.size, plan.drains.len()), (2, 0));
     }
 }

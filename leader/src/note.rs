@@ -1,4 +1,5 @@
-//! What a decision's own reasons do not say: what the cloud, the registry and the network make of it.
+//! Notes that are added to a decision's reasons. They describe problems with the cloud, the registry or the network,
+//! and the progress of replacements.
 
 use std::mem::Discriminant;
 
@@ -7,69 +8,75 @@ use mtxfleet_wire::{ImageId, InstanceId, NodeId, Role};
 use crate::cloud::CloudError;
 use crate::health::replacement::{Postponed, ReplaceReason};
 
-// No error: `thiserror` is here for `Display`, so that the words stand beside their variant.
+// This is not an error type. `thiserror` only derives `Display`, which keeps each message next to its variant.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum Note {
     #[error("{0}")]
     CloudFailed(CloudError),
-    /// With its own words.
-    #[error("the registry: {0}")]
+    /// A registry request failed with this error.
+    #[error("registry error: {0}")]
     RegistryAway(String),
-    /// The registry knows a later term.
+    /// The registry has a later term than this orchestrator's.
     #[error("another orchestrator has taken over")]
     TermOver,
-    /// More are wanted than the cloud's group may have.
-    #[error("the cloud's group may have {max} instances, where {wanted} are wanted: raise its most")]
+    /// More instances are needed than the cloud group's maximum.
+    #[error("{wanted} instances are needed, but the cloud group's maximum is {max}; raise the group's maximum")]
     GroupAtMost { max: u32, wanted: u32 },
-    /// Nobody can be drained, since the cloud would not end this one.
-    #[error("the cloud keeps {instance}: {why}")]
+    /// No node can be drained, because the cloud would refuse to terminate this instance.
+    #[error("the cloud will not terminate {instance}: {why}")]
     KeptByCloud { instance: InstanceId, why: String },
-    #[error("the cloud has {present} instances where {desired} are desired")]
+    #[error("the cloud group has {present} instances, but its desired size is {desired}")]
     TooMany { present: u32, desired: u32 },
-    #[error("the cloud has {present} instances where {desired} are desired, and has launched none for {seconds} s")]
+    #[error("the cloud group has {present} of {desired} desired instances and has launched none for {seconds} s")]
     LaunchesNone { present: u32, desired: u32, seconds: u64 },
-    #[error("{instance} is not ended: {error}")]
+    #[error("cannot terminate {instance}: {error}")]
     NotEnded { instance: InstanceId, error: CloudError },
-    #[error("{instance} is replaced: {why}")]
+    #[error("replacing {instance}: {why}")]
     Replaced { instance: InstanceId, why: ReplaceReason },
-    /// `name`: of an instance, or of a node where none is known. `leaderless`: its role, where no node of it is left.
+    /// A replacement is postponed. `name` is the instance ID, or the node ID if the instance is unknown. `leaderless`
+    /// is the role, if it has no nodes left.
     #[error("{}{name} is not replaced although {why}: {held}", without_leader(*.leaderless))]
     NotReplaced { leaderless: Option<Role>, name: String, why: ReplaceReason, held: Postponed },
-    /// Its instance is not in the cloud's group: nobody would end it.
-    #[error("the instance of {node} is not in the cloud's group")]
+    /// The node's instance is not in the cloud group, so it will never be terminated automatically.
+    #[error("the instance of {node} is not in the cloud group")]
     Stray { node: NodeId },
-    /// Its server answers, and its machine is not replaced yet. `records`: what is to be kept, and nobody uploads it.
+    /// The node's agent is down but its server responds, so its machine is not replaced yet. `records` is true if the
+    /// node has recordings that must be kept and are not being uploaded.
     #[error(
-        "{node} is not replaced yet: its agent alone is away, and its server answers{}",
+        "{node} is not replaced yet: its agent is down, but its server still responds{}",
         if *.records { NOT_UPLOADED } else { "" }
     )]
     AgentAway { node: NodeId, records: bool },
-    /// An operator wants machines replaced, or their cloud takes them back, and so many are left.
-    #[error("{left} machine(s) are left to be replaced, one at a time")]
+    /// Machines are being replaced because an operator requested it or the cloud is reclaiming them. `left` is how many
+    /// remain.
+    #[error("{left} machine(s) remain to be replaced, one at a time")]
     Renewing { left: u32 },
-    /// One of them does not go for now, in its own words.
-    #[error("{node} is left for later: {why}. It is tried again within an hour, or after another `mtxfleet renew`")]
+    /// A node declined to be replaced for now, for the reason that it gave in `why`.
+    #[error("the replacement of {node} is postponed: {why}. It is retried within an hour, or after another \
+     `mtxfleet renew`")]
     Postponed { node: NodeId, why: String },
-    /// It came after that order, and of what was to be replaced.
+    /// A node joined after the renewal request but has one of the images being replaced.
     #[error(
-        "{node} came after the order to replace machines, and has the old image {image}: it was in a warm pool, or \
-         its group launches no other yet"
+        "{node} joined after the renewal began but has the old image {image}; it came from a warm pool, or \
+         its group still launches that image"
     )]
     OldImage { node: NodeId, image: ImageId },
-    /// Well, and not reached by others.
-    #[error("{node} is well, and {by} node(s) do not reach its RTSP port ({first}): the network is broken, not it")]
+    /// A node is healthy, but other nodes cannot reach it.
+    #[error("{node} is healthy, but {by} node(s), including {first}, cannot reach its RTSP port; check the network")]
     CutOff { node: NodeId, by: u32, first: NodeId },
 }
 
 const NOT_UPLOADED: &str =
-    "; nobody uploads what it records, which ends with its machine: start its agent, or pause the role";
+    "; its recordings are not being uploaded and will be lost with the machine, so start its agent or pause \
+     the role";
 
 fn without_leader(role: Option<Role>) -> String {
     role.map(|role| format!("{role} has no node left to lead it, and ")).unwrap_or_default()
 }
 
 impl Note {
-    /// Two notes of the same kind about the same are one that goes on, whatever its figures are by now.
+    /// Returns the note's kind and subject. Two notes with the same key describe the same ongoing condition, even if
+    /// their numbers differ.
     pub fn about(&self) -> (Discriminant<Self>, String) {
         let whom = match self {
             Self::KeptByCloud { instance, .. } | Self::NotEnded { instance, .. } | Self::Replaced { instance, .. } => {

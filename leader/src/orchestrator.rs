@@ -1,9 +1,9 @@
-//! The orchestrator of one role: from the fleet to a plan that names nodes.
+//! The orchestrator of one role. It turns the state of the fleet into a plan with a target size and the nodes to drain.
 //!
 //! ```text
-//!  nodes: gather --> Engine::decide: how many --> victim: which --> plan: the whole wish
+//!  collect nodes --> Engine::decide (how many) --> victim::choose (which) --> Plan (desired state)
 //! ```
-//! What is particular to a role is its policy, in [`ingestion_orchestrator`](crate::ingestion_orchestrator) and
+//! The roles differ only in their policies, which are in [`ingestion_orchestrator`](crate::ingestion_orchestrator) and
 //! [`distribution_orchestrator`](crate::distribution_orchestrator).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,49 +20,49 @@ use crate::plan::{Plan, PlanId};
 use crate::plan_checker::{self, Given};
 use crate::renewal::{self, Step};
 
-/// What may become of a decision.
+/// How a decision affects the plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Manner {
-    /// It becomes a plan.
+    /// The decision is applied to the plan.
     Act,
-    /// The plan goes on as it is, whatever was decided; it follows only who is there.
+    /// The decision is not applied. The plan changes only to reflect nodes that have joined or left.
     Hold,
     /// No plan is made.
     Consider,
 }
 
-/// What one look at the cluster led to.
+/// The result of evaluating the cluster once.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Steered {
     pub decision: Decision,
-    /// Whom the decision would drain, also where it is not acted on.
+    /// The nodes that the decision would drain, even if it is not applied.
     pub victims: Vec<(NodeId, VictimReason)>,
-    /// Somebody is to go, and nobody may.
+    /// Whether the cluster should shrink but no node is eligible to be drained.
     pub none_may_go: bool,
-    /// Set when the wish differs from the last plan's; never under `dry_run`, nor when it was only considered.
+    /// The new plan, if it differs from the last one. It is always `None` with `dry_run` or [`PlanMode::Consider`].
     pub plan: Option<Plan>,
 }
 
-/// The engine with the last plan, from which the next one is made.
+/// Combines the scaling engine with the last plan, from which it derives the next plan.
 #[derive(Debug, Clone)]
 pub struct Orchestrator {
     role: Role,
     engine: Engine,
     last: Option<Plan>,
-    /// Nodes whose drain was cancelled and that do not serve yet: they are on their way, as if launched. Since when: one
-    /// that an operator or its cloud wants gone by now drains on.
+    /// Nodes whose drain was cancelled but that are not serving yet, with the time of the cancellation. They count as
+    /// launching. Entries expire, because a node keeps draining if an operator or the cloud has since asked it to.
     returning: BTreeMap<NodeId, Mono>,
-    /// Nodes that are ill or silent, and since when.
+    /// The nodes that are unhealthy or unresponsive, with the time when each became so.
     ill_since: BTreeMap<NodeId, Mono>,
-    /// When it was decided last.
+    /// The time of the last decision.
     decided: Mono,
-    /// Nodes that the size which was decided on last counts.
+    /// The nodes that counted towards the size in the last decision.
     counted: BTreeSet<NodeId>,
 }
 
 impl Orchestrator {
     /// # Errors
-    /// All that is wrong with the policy.
+    /// Returns every validation error in the policy.
     pub fn new(role: Role, policy: Policy) -> Result<Self, Vec<PolicyError>> {
         Ok(Self {
             role,
@@ -75,14 +75,14 @@ impl Orchestrator {
         })
     }
 
-    /// Its cluster as the engine counts it; nodes of the other role are passed over.
+    /// Returns the engine's view of this role's nodes. Nodes of the other role are skipped.
     pub fn nodes<'a>(&self, fleet: impl IntoIterator<Item = Assessed<'a>>) -> Vec<NodeView> {
         let metrics = &self.policy().metrics;
         fleet.into_iter().filter_map(|seen| node_view::node(self.role, seen, metrics)).collect()
     }
 
-    /// Goes on from a predecessor's plan, so that its drains are known as ordered. Older ones than the last, and those of
-    /// the other role, change nothing.
+    /// Continues from a previous orchestrator's plan, so that its drains are recognized as planned. Plans that are
+    /// older than the current one or belong to the other role are ignored.
     pub fn adopt(&mut self, plan: Plan) {
         if plan.role == self.role && self.last.as_ref().is_none_or(|last| plan.id > last.id) {
             self.last = Some(plan);
@@ -93,25 +93,25 @@ impl Orchestrator {
         self.engine.policy()
     }
 
-    /// Decides by another one from now on. The plan holds, and all windows begin anew.
+    /// Switches to a new policy. The current plan stays in effect, and all windows restart.
     ///
     /// # Errors
-    /// All that is wrong with the policy; the one before goes on.
+    /// Returns every validation error in the policy. The previous policy then stays in effect.
     pub fn set_policy(&mut self, policy: Policy) -> Result<(), Vec<PolicyError>> {
         self.engine = Engine::new(policy)?;
         Ok(())
     }
 
-    /// The plan that holds now.
+    /// Returns the plan that is in effect.
     pub const fn plan(&self) -> Option<&Plan> {
         self.last.as_ref()
     }
 
-    /// Decides on `nodes`, all of this role that are not gone. `wall` is for schedules alone; `token` is that of the lease
-    /// held now; `lead` as measured.
+    /// Makes a decision and updates the plan. `nodes` holds the role's nodes that are neither dead nor offline. `wall`
+    /// is used only for schedules, `token` belongs to the current lease, and `lead` is the measured launch time.
     ///
     /// # Panics
-    /// In a debug build, on a plan that [`plan_checker`] finds fault with.
+    /// In debug builds, panics if [`plan_checker`] rejects the new plan.
     pub fn steer(
         &mut self,
         now: Mono,
@@ -133,7 +133,8 @@ impl Orchestrator {
         steered
     }
 
-    /// Whether the size that was decided on last counts this node: it serves, launches or is in doubt, and is not to go.
+    /// Whether the node counted towards the size in the last decision. It did if it is serving, launching or only
+    /// recently unhealthy, and is not planned to drain.
     pub fn counts(&self, node: &NodeId) -> bool {
         self.counted.contains(node)
     }
@@ -154,7 +155,8 @@ impl Orchestrator {
         self.returning.retain(|node, since| still(node) && now.since(*since) < DOUBTED_FOR);
         self.doubt(now, nodes);
         let mut drains = self.drains_left(nodes);
-        // Nobody moves from a node before it says itself that it drains: what comes until then is new.
+        // Compute the load from the states that the nodes report. Readers leave a node only after it reports that it is
+        // draining, so load that appears before then is new.
         let loads = Snapshot::of(nodes, &self.policy().metrics).loads;
         let nodes: Vec<NodeView> = nodes.iter().map(|node| self.as_ordered(node)).collect();
         let doubted = nodes.iter().filter(|node| self.is_doubted(node)).count() as u32;
@@ -199,7 +201,8 @@ impl Orchestrator {
                 seen.size() + cancel + launch
             }
             Outcome::Shrink { .. } => {
-                // One that has been ill for long was not counted in.
+                // A node that has been unhealthy for a long time was not part of the size, so draining it does not
+                // reduce the size.
                 let named = |node: &&NodeView| victims.iter().any(|(victim, _)| *victim == node.node);
                 let fewer = nodes.iter().filter(named).filter(|node| self.is_counted(node)).count() as u32;
                 drains.extend(victims.iter().cloned());
@@ -210,7 +213,8 @@ impl Orchestrator {
         Steered { decision, victims, none_may_go, plan }
     }
 
-    /// While nothing else is to change, and no schedule lets nothing shrink.
+    /// Returns the next renewal step. It is called only when the size is not changing, and does nothing while a
+    /// schedule blocks scaling down.
     fn renew(&self, wall: UnixMillis, nodes: &[NodeView], decision: &Decision, manner: Manner) -> Option<Step> {
         let rules = self.engine.in_force(wall);
         let may = manner == Manner::Act && rules.inhibited_by.is_none();
@@ -221,21 +225,22 @@ impl Orchestrator {
         matches!(node.condition, Condition::Serving | Condition::Launching) || self.is_doubted(node)
     }
 
-    /// Notes since when who is ill, or silent.
+    /// Records since when each node has been unhealthy or unresponsive.
     fn doubt(&mut self, now: Mono, nodes: &[NodeView]) {
         let ill = nodes.iter().filter(|node| node.condition == Condition::Unhealthy).map(|node| node.node.clone());
         self.ill_since = since_when(&self.ill_since, now, ill);
         self.decided = now;
     }
 
-    /// Ill or silent, and not for so long that another is needed: most are back, or dead, before one is launched.
+    /// Whether the node is unhealthy but still within its grace period. Most nodes recover or are declared dead before
+    /// a substitute is needed.
     fn is_doubted(&self, node: &NodeView) -> bool {
         let briefly = |since: &Mono| self.decided.since(*since) < DOUBTED_FOR;
         node.condition == Condition::Unhealthy && self.ill_since.get(&node.node).is_none_or(briefly)
     }
 
-    /// A node that was told to drain is draining, also before it says so, and where it is ill; one that drains by another's
-    /// order stays so.
+    /// Adjusts a node's condition to match the plan. A node that the plan drains counts as draining, even if it is
+    /// unhealthy or has not reported the drain yet. A drain that the plan did not request cannot be cancelled.
     fn as_ordered(&self, node: &NodeView) -> NodeView {
         let ordered = self.is_to_go(node);
         let condition = match node.condition {
@@ -248,13 +253,14 @@ impl Orchestrator {
         NodeView { condition, ..node.clone() }
     }
 
-    /// The last plan drains it, unless it serves and is protected since.
+    /// Whether the last plan drains this node. The drain is dropped if the node is still serving and has since been
+    /// protected.
     fn is_to_go(&self, node: &NodeView) -> bool {
         let is_kept = node.protected && node.condition == Condition::Serving;
         !is_kept && self.last.as_ref().is_some_and(|last| last.drains.contains_key(&node.node))
     }
 
-    /// Of the last plan's drains, those that go on.
+    /// Returns the drains from the last plan that still apply.
     fn drains_left(&self, nodes: &[NodeView]) -> BTreeMap<NodeId, VictimReason> {
         let last = self.last.iter().flat_map(|last| &last.drains);
         let goes = |id: &NodeId| nodes.iter().any(|node| node.node == *id && self.is_to_go(node));
@@ -284,7 +290,7 @@ impl Orchestrator {
             reasons: decision.reasons.clone(),
             renews,
         };
-        // A term that has ended speaks no more: its plan would be refused everywhere.
+        // Do not publish a plan from a superseded term, because every node would reject it.
         let newer = self
             .last
             .as_ref()
@@ -293,7 +299,7 @@ impl Orchestrator {
     }
 }
 
-/// Of the drains that can be cancelled, those with the most left to move.
+/// Chooses which drains to cancel. It prefers the nodes with the most readers or cameras left to move.
 fn to_put_back(nodes: &[NodeView], count: u32) -> Vec<NodeId> {
     let mut drains: Vec<_> =
         nodes.iter().filter(|node| node.condition == Condition::Draining { cancellable: true }).collect();

@@ -1,4 +1,5 @@
-//! What a node tells the others, part by part; they have it as a [`crate::Peer`].
+//! The updates that a node publishes about itself through gossip. Other nodes receive them as the fields of a
+//! [`crate::Peer`].
 
 use std::sync::Arc;
 
@@ -9,30 +10,30 @@ use mtxfleet_wire::{
 
 use crate::plan::Plan;
 
-/// Each replaces the last one of its kind; `None` takes that away.
+/// An update to one part of this node's gossiped state. It replaces the previous value, and `None` removes that value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum OwnReport {
-    /// Who the node is, and how it is reached.
+    /// The node's role and addresses.
     Facts(Box<NodeFacts>),
-    /// What changes every second.
+    /// The node's state and load, which change every second.
     Load(LoadReport),
-    /// All its streams, whenever one of them changed.
+    /// The full list of the node's streams, sent whenever one of them changes.
     Streams(Arc<[StreamReport]>),
     Drain(Option<DrainReport>),
-    /// As a drain, of cameras that it hands over while it stays in service.
+    /// The progress of a camera handover while the node stays in service. It uses the same format as a drain.
     Moves(Option<DrainReport>),
-    /// What it wants as an orchestrator.
+    /// The plan that this node made as orchestrator.
     Plan(Box<Plan>),
-    /// In the same place: the plan by which it drains, while it does.
+    /// The plan that requested this node's current drain. It is published under the same key as `Plan`.
     Obeyed(Option<Arc<Plan>>),
-    /// Its last ones as an orchestrator.
+    /// This node's latest decisions as orchestrator.
     Decisions(Box<DecisionsReport>),
-    /// The newest orders to pause or resume.
+    /// The newest pause and resume commands.
     Controls(Vec<Control>),
-    /// Which of the fleet's settings it has.
+    /// The node's version of the fleet settings.
     Settings(SettingsReport),
-    /// What it knows of the orchestrators' terms.
+    /// The node's view of the orchestrator terms.
     Terms(TermsReport),
-    /// The inventory in force there, and what is wrong with cameras.
+    /// The node's active camera inventory and any camera failures.
     Cameras(CamerasReport),
 }

@@ -1,42 +1,43 @@
-//! Which ingestion node pulls which camera: rendezvous hashing with bounded loads, a pure function of the names in the
-//! inventory and of the nodes that take cameras, so that every agent computes it alike without asking anybody.
+//! Assigns pulled cameras to ingestion nodes, using rendezvous hashing with bounded loads. The result depends only on
+//! the camera names and the eligible nodes, so every agent computes the same assignment without coordination.
 //!
-//! Each node has an order of all cameras, by the hash of both names. Places in these orders are looked at from the first
-//! down; a camera gets the node that has it at the earliest place, unless that has its [`bound`] already. This is the one
-//! stable matching (Gale and Shapley, 1962): it depends on no order of the inputs, and when a node goes, a camera of another
-//! node moves only if one of the leaver's takes its place. (Bounded loads: Mirrokni, Thorup and Zadimoghaddam, "Consistent
-//! Hashing with Bounded Loads", 2016.)
+//! Each node ranks all cameras by the hash of both names. The ranks are processed from best to worst, and a camera goes
+//! to the node that ranks it highest, unless that node has reached its [`bound`]. This is the unique stable matching
+//! (Gale and Shapley, 1962). It does not depend on the input order. When a node leaves, another node's camera moves
+//! only if a camera from the leaving node displaces it. For bounded loads, see Mirrokni, Thorup and Zadimoghaddam,
+//! "Consistent Hashing with Bounded Loads" (2016).
 //!
-//! **Why the place and not the hash.** Each node has exactly one camera first, one second and so on, where hashes leave to
-//! chance how many high ones a node has. This takes half of the variance out of the loads, so that fewer nodes find
-//! themselves full, and it is full nodes that make cameras move beyond those that have to.
+//! **Why ranks instead of raw hashes.** Every node has exactly one first choice, one second choice and so on, whereas
+//! its number of high hashes is random. Using ranks halves the variance of the loads. Fewer nodes become full, and full
+//! nodes are what cause unnecessary moves.
 //!
-//! **What moves.** Where one of N nodes comes or goes, 1/N of the cameras have to move, averaged over which node it is; a
-//! node that carries its bound moves 1.25/N by itself. The whole stays within 1.1/N for up to 10 nodes from 5 cameras a node
-//! on, and for up to 50 from 20 on. With fewer cameras on more nodes a quarter of the mean is one or two cameras, many nodes
-//! are full, and more can move (8 each on 20 nodes: 1.2/N): `benches/src/placement.rs` prints how many.
+//! **How many cameras move.** When one of N nodes joins or leaves, 1/N of the cameras must move on average, or 1.25/N
+//! if that node is at its bound. The total stays within 1.1/N for up to 10 nodes with at least 5 cameras each, and for
+//! up to 50 nodes with at least 20 cameras each. With fewer cameras per node, the slack is only one or two cameras, so
+//! many nodes are full and more cameras move (1.2/N for 20 nodes with 8 cameras each). `benches/src/placement.rs`
+//! measures this.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_wire::{NodeId, StreamName, fnv1a, rendezvous_hash};
 
-/// No node gets more than so many times the mean.
+/// The target limit on a node's cameras, as a multiple of the mean.
 pub const BALANCE: f64 = 1.25;
 
-/// Most cameras of one node: [`BALANCE`] times the mean, rounded up to a whole camera unless less than a quarter of one is
-/// lacking, and never below the mean. With few cameras that can be more than 1.25 times the mean by three quarters of a
-/// camera: 8 over 3 nodes have a mean of 2.67, and up to 4 on one (1.5 times). `takers` is above 0.
+/// Returns the maximum number of cameras per node. It is [`BALANCE`] times the mean, rounded up if the fraction is at
+/// least a quarter, and never less than the mean. With few cameras, rounding can add up to three quarters of a camera.
+/// For example, 8 cameras on 3 nodes have a mean of 2.67 and a bound of 4. `eligible` must be positive.
 ///
-/// Where it rises by a camera, the cameras that found their node full go home all at once. Not rounding up the last quarter
-/// keeps that away from inventories that are 4, 8 or 12 times the nodes.
+/// When the bound rises by one, all displaced cameras return to their preferred nodes at once. Rounding down small
+/// fractions keeps that from happening at inventory sizes of 4, 8 or 12 cameras per node.
 pub fn bound(cameras: usize, takers: usize) -> usize {
     let takers = takers.max(1);
-    // floor(5/4 x mean + 3/4) in whole numbers: the same on every machine.
+    // This is floor(5/4 x mean + 3/4) in integer arithmetic, which gives the same result on every machine.
     ((5 * cameras + 3 * takers) / (4 * takers)).max(cameras.div_ceil(takers))
 }
 
-/// Where each camera goes; empty when there is nobody to take any. Who places one inventory again and again keeps a
-/// [`Placer`].
+/// Returns the node for each camera, or an empty map if no node is eligible. Use a [`Placer`] to place the same
+/// inventory repeatedly.
 pub fn place<'a>(
     cameras: impl IntoIterator<Item = &'a StreamName>,
     takers: &BTreeSet<NodeId>,
@@ -44,26 +45,26 @@ pub fn place<'a>(
     Placer::new(cameras).place(takers)
 }
 
-/// Places one inventory, and remembers each node's order of it: when a node comes, only its order is made; when one goes,
-/// none is.
+/// Places one inventory repeatedly. It caches each node's ranking of the cameras, so a ranking is computed only when a
+/// node joins.
 #[derive(Debug, Clone, Default)]
 pub struct Placer {
-    /// In the order of their names, each once.
+    /// The camera names, sorted and without duplicates.
     cameras: Vec<StreamName>,
-    /// What each name comes to.
+    /// The hash of each camera name.
     keys: Vec<u64>,
     orders: BTreeMap<NodeId, Preferences>,
 }
 
-/// One node's order of all cameras, the first choice first.
+/// One node's ranking of all cameras, best first.
 ///
-/// What the camera's and the node's names come to, and which camera: 4 and 4 bytes, so that thousands of cameras on
-/// hundreds of nodes stay small.
+/// Each entry holds the combined hash of the camera and node names, and the camera's index. Both are 4 bytes, to keep
+/// memory use low with thousands of cameras and hundreds of nodes.
 type Preferences = Vec<(u32, u32)>;
 
 fn order(node: &NodeId, cameras: &[u64]) -> Preferences {
     let node = fnv1a(node.as_str().as_bytes());
-    // The upper half of the hash decides, the camera's number where two are equal.
+    // Sort by the upper half of the hash, and break ties by the camera's index.
     let key = |(camera, at): (&u64, u64)| ((!rendezvous_hash(*camera, node) >> 32) << 32) | at;
     let mut hashes: Vec<u64> = cameras.iter().zip(0..).map(key).collect();
     hashes.sort_unstable();
@@ -79,7 +80,7 @@ impl Placer {
         Self { cameras: names.into_iter().cloned().collect(), keys, orders: BTreeMap::new() }
     }
 
-    /// Where each camera goes; empty when there is nobody to take any.
+    /// Returns the node for each camera, or an empty map if no node is eligible.
     pub fn place(&mut self, takers: &BTreeSet<NodeId>) -> BTreeMap<StreamName, NodeId> {
         if takers.is_empty() {
             return BTreeMap::new();
@@ -94,12 +95,12 @@ impl Placer {
         self.cameras.iter().zip(placed).map(found).collect()
     }
 
-    /// The node of each camera, by its number among the takers.
+    /// Returns each camera's node, as an index into the eligible nodes.
     fn match_up(&self, bound: usize) -> Vec<u32> {
         let mut placed = vec![NOBODY; self.cameras.len()];
         let mut loads = vec![0; self.orders.len()];
         let mut left = self.cameras.len();
-        // Orders are in the order of the nodes' names; only those with room look on.
+        // The rankings are sorted by node name. `open` keeps only the nodes that still have room.
         let mut open: Vec<(u32, &Preferences)> = (0..).zip(self.orders.values()).collect();
         for place in 0..self.cameras.len() {
             if left == 0 {
@@ -107,8 +108,8 @@ impl Placer {
             }
             let claims = open.iter().map(|(node, order)| (order[place], *node));
             let mut claims: Vec<_> = claims.filter(|((_, camera), _)| placed[*camera as usize] == NOBODY).collect();
-            // Of two nodes that have a camera at the same place, the hash decides. Hashes are stored upside down: the smaller is the
-            // better. Equal ones go by the nodes' names.
+            // If two nodes give a camera the same rank, the hash decides. Hashes are stored inverted, so the smaller
+            // value wins. Equal hashes are decided by node name.
             claims.sort_unstable();
             for ((_, camera), node) in claims {
                 if placed[camera as usize] == NOBODY {
@@ -123,7 +124,7 @@ impl Placer {
     }
 }
 
-/// Cameras that are at another node in `after` than in `before`. Those that are in one of the two only do not count.
+/// Counts the cameras whose node differs between `before` and `after`. Cameras that appear in only one map are ignored.
 pub fn moved(before: &BTreeMap<StreamName, NodeId>, after: &BTreeMap<StreamName, NodeId>) -> usize {
     before.iter().filter(|(camera, node)| after.get(*camera).is_some_and(|now| now != *node)).count()
 }

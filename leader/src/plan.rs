@@ -1,7 +1,7 @@
-//! What an orchestrator wants, as data: the whole of it, always.
+//! The plan, which is an orchestrator's complete desired state for its role.
 //!
-//! A plan is never changed once made. Whoever carries it out compares it with what is there, so one that is missed,
-//! repeated or overwritten does no harm; one of an older epoch is refused.
+//! Plans are immutable. Each node compares the newest plan with the actual state, so a missed, repeated or overwritten
+//! plan is harmless. Nodes reject plans from an older epoch.
 
 use std::collections::BTreeMap;
 
@@ -15,30 +15,31 @@ use crate::engine::{Reason, Rule};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     pub id: PlanId,
-    /// The run that got the term: of one epoch, the run that was heard first is obeyed, and no other.
+    /// The agent run that won the term. If two runs have the same epoch, a node follows only the run that it saw first.
     pub run: RunId,
-    /// The plan it was made from; `None` for the first of a fleet.
+    /// The plan from which this plan was derived, or `None` for a fleet's first plan.
     pub parent: Option<PlanId>,
     pub role: Role,
-    /// Nodes that are to serve or to launch: a number to reach, never one to add.
+    /// The desired number of serving and launching nodes. The value is absolute, not an increment.
     pub size: u32,
-    /// Nodes that are to be taken out of service, with the reason why these. One that is no longer here goes back into
-    /// service where its drain can still be cancelled.
+    /// The nodes to drain, each with the reason why it was chosen. A node that is removed from this map returns to
+    /// service if its drain can still be cancelled.
     pub drains: BTreeMap<NodeId, VictimReason>,
     pub rule: Rule,
     pub reasons: Vec<Reason>,
-    /// One more than this many are to serve, so that one of the old machines can go ([`crate::renewal`]).
+    /// The cluster's size before a renewal step. One extra node is launched so that an old machine can be drained (see
+    /// [`crate::renewal`]).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renews: Option<u32>,
 }
 
 impl Plan {
-    /// What this plan is judged by.
+    /// Returns the fencing token that nodes check before they accept this plan.
     pub const fn token(&self) -> Token {
         Token { epoch: self.id.epoch, run: self.run }
     }
 
-    /// Whether both want the same, whoever made them and why.
+    /// Whether both plans have the same desired state, regardless of their authors and reasons.
     pub fn wants_the_same(&self, other: &Self) -> bool {
         let same_size = (self.size, self.renews) == (other.size, other.renews);
         self.role == other.role && same_size && self.drains.keys().eq(other.drains.keys())

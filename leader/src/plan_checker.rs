@@ -1,7 +1,7 @@
-//! What must be true of every plan, said a second time and apart from the planner.
+//! An independent check of the invariants that every plan must satisfy.
 //!
-//! In a debug build, and so in every test, [`Orchestrator`](crate::Orchestrator) has each plan judged here. It shares no code with
-//! what it checks, but for the calendar that says which schedules hold.
+//! In debug builds, and therefore in all tests, [`Orchestrator`](crate::Orchestrator) passes each plan to this checker.
+//! The checker shares no code with the planner, except for the evaluation of schedules.
 
 use std::collections::BTreeSet;
 
@@ -12,58 +12,59 @@ use crate::engine::{Condition, NodeView, Policy};
 use crate::orchestrator::Manner;
 use crate::plan::Plan;
 
-/// Something that no plan may want.
+/// An invariant that a plan violates.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum Violation {
-    #[error("it is not later than its parent")]
+    #[error("the plan is not newer than its parent")]
     NotLaterThanParent,
-    #[error("its parent is of another role")]
+    #[error("the plan's parent has a different role")]
     RoleChanged,
-    #[error("it names a parent that is not the one given")]
+    #[error("the plan names the wrong parent")]
     WrongParent,
-    #[error("it asks for {size} nodes, outside of {min} to {max}, and moves away from that range")]
+    #[error("the plan asks for {size} nodes and moves away from the range of {min} to {max}")]
     OutOfRange { size: u32, min: u32, max: u32 },
-    #[error("it drains {0}, which is not in the cluster")]
+    #[error("the plan drains {0}, which is not in the cluster")]
     DrainsUnknown(NodeId),
-    #[error("it drains {0}, which is protected")]
+    #[error("the plan drains {0}, which is protected")]
     DrainsProtected(NodeId),
-    #[error("it drains {new} more with {old} draining, above the step of {step}")]
+    #[error("the plan drains {new} more node(s) while {old} are draining, which exceeds the step of {step}")]
     DrainsTooMany { old: usize, new: usize, step: u32 },
-    #[error("it leaves {left} serving, below the least, {min}")]
+    #[error("the plan leaves {left} node(s) serving, below the minimum of {min}")]
     BelowMin { left: u32, min: u32 },
-    #[error("it grows and drains at once")]
+    #[error("the plan grows and drains at the same time")]
     GrowsAndDrains,
-    #[error("it drains while {0} does not say what it carries")]
+    #[error("the plan drains a node although {0} does not report its load")]
     DrainsBlindly(NodeId),
-    #[error("it leaves {after:.1} per node, above {limit:.1}")]
+    #[error("the plan leaves a load of {after:.1} per node, above the limit of {limit:.1}")]
     Overloads { after: f64, limit: f64 },
-    #[error("it drains {0}, and schedule {1} lets nothing shrink")]
+    #[error("the plan drains {0} although schedule {1} prevents scaling down")]
     DrainsAgainstSchedule(NodeId, String),
-    #[error("it drains {0}, and nothing was to be decided")]
+    #[error("the plan drains {0} although the role is paused")]
     DrainsWhileHeld(NodeId),
-    #[error("it grows from {from} to {to}, and nothing was to be decided")]
+    #[error("the plan grows from {from} to {to} although the role is paused")]
     GrowsWhileHeld { from: u32, to: u32 },
-    #[error("it drops the drain of {0}, which cannot be cancelled any more")]
+    #[error("the plan drops the drain of {0}, which can no longer be cancelled")]
     DropsLateDrain(NodeId),
 }
 
-/// What a plan was made from.
+/// The inputs from which a plan was made.
 #[derive(Debug, Clone, Copy)]
 pub struct Given<'a> {
     pub parent: Option<&'a Plan>,
-    /// All of the role that are not gone, as they say themselves that they are.
+    /// The role's nodes that are neither dead nor offline, in the condition that they report.
     pub nodes: &'a [NodeView],
     pub policy: &'a Policy,
-    /// For the policy's schedules.
+    /// The wall-clock time, which determines the active schedules.
     pub wall: UnixMillis,
     pub manner: Manner,
 }
 
-/// Everything that is wrong with `plan`.
+/// Returns every invariant that `plan` violates.
 pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Violation> {
     let Given { parent, nodes, .. } = given;
     let mut problems = Vec::new();
-    // What the calendar makes of the policy's range. A policy that is refused makes no plans.
+    // Apply the active schedules to the policy's range. An invalid policy never produces a plan, so errors can be
+    // ignored.
     let mut policy = given.policy.clone();
     let mut inhibited_by = None;
     if let Ok(timetable) = Timetable::new(given.policy) {
@@ -115,7 +116,7 @@ pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Violation> {
     problems
 }
 
-/// In service or on its way there, and not told to go.
+/// Whether a node is serving or launching, and is not planned to drain.
 fn counts(view: &NodeView, drains: impl Fn(&NodeId) -> bool) -> bool {
     matches!(view.condition, Condition::Serving | Condition::Launching) && !drains(&view.node)
 }
@@ -123,12 +124,12 @@ fn counts(view: &NodeView, drains: impl Fn(&NodeId) -> bool) -> bool {
 fn size(plan: &Plan, given: Given<'_>, policy: &Policy, problems: &mut Vec<Violation>) {
     let told = |node: &NodeId| given.parent.is_some_and(|parent| parent.drains.contains_key(node));
     let present = given.nodes.iter().filter(|view| counts(view, told)).count() as u32;
-    // Who was told to hold may leave too few as few as they are.
+    // A paused orchestrator may stay below the minimum, but must not reduce the size further.
     let held = given.manner == Manner::Hold;
     let away_below = plan.size < policy.min && if held { plan.size < present } else { plan.size <= present };
-    // Those that are ill may hold their places for a while.
+    // Unhealthy nodes may count towards the size during their grace period.
     let ill = |view: &&NodeView| view.condition == Condition::Unhealthy && !told(&view.node);
-    // One more for a while, so that an old machine can go.
+    // A renewal may exceed the maximum by one node until an old machine has drained.
     let most = policy.max + u32::from(plan.renews.is_some());
     let away_above = plan.size > most && plan.size > present + given.nodes.iter().filter(ill).count() as u32;
     let there = given.nodes.len() as u32;
@@ -284,7 +285,7 @@ mod tests {
     fn the_range_is_the_one_that_schedules_make_of_it() {
         let match_day = Schedule {
             name: "match day".into(),
-            // The first of January 1970 was a Thursday.
+            // 1 January 1970 was a Thursday.
             cron: "0 18 * * thu".into(),
             time_zone: "UTC".into(),
             lasts: Duration::from_secs(4 * 3_600),
@@ -314,7 +315,7 @@ mod tests {
         let few = &one[..1];
         let held =
             |plan: &Plan, nodes: &[NodeView]| check(plan, Given { manner: Manner::Hold, ..given(nodes, &policy) });
-        assert_eq!(held(&plan(&[], 1), few), [], "as few as they are");
+        assert_eq!(held(&plan(&[], 1), few), [], "staying below the minimum is allowed");
         let drains = Violation::DrainsWhileHeld(id("d"));
         assert_eq!(held(&plan(&["d"], 3), &nodes(10.0)), [drains]);
         let grows = Violation::GrowsWhileHeld { from: 1, to: 2 };

@@ -1,6 +1,7 @@
-//! Random numbers that follow from a seed: the same on every machine and with every version.
+//! A seeded pseudorandom generator for simulations and tests. Its output is identical on every machine and in every
+//! version.
 
-/// SplitMix64 (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", 2014).
+/// The SplitMix64 generator (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", 2014).
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 
@@ -9,18 +10,18 @@ impl Random {
         Self(seed)
     }
 
-    /// A generator for one purpose of several that share a seed.
+    /// Creates an independent generator for one of several purposes that share a seed.
     pub fn for_purpose(seed: u64, purpose: u32) -> Self {
         Self(Self(seed).next() ^ u64::from(purpose).wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 
-    /// A generator of its own, so that another draw elsewhere changes nothing there.
+    /// Splits off an independent generator, whose sequence is unaffected by later draws from this one.
     #[must_use]
     pub fn child(&mut self) -> Self {
         Self(self.next())
     }
 
-    #[expect(clippy::should_implement_trait, reason = "it never ends, and nobody iterates over it")]
+    #[expect(clippy::should_implement_trait, reason = "the sequence is infinite and is never iterated over")]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;
@@ -29,12 +30,12 @@ impl Random {
         x ^ (x >> 31)
     }
 
-    /// 0 to `below` - 1.
+    /// Returns a number in `0..below`.
     pub fn below(&mut self, below: u64) -> u64 {
         self.next() % below
     }
 
-    /// Both included.
+    /// Returns a number in `min..=max`.
     pub fn between(&mut self, least: u64, most: u64) -> u64 {
         least + self.below(most - least + 1)
     }
@@ -51,7 +52,7 @@ impl Random {
         things[self.below(things.len() as u64) as usize]
     }
 
-    /// In (0, 1).
+    /// Returns a number strictly between 0 and 1.
     pub fn unit(&mut self) -> f64 {
         ((self.next() >> 11) as f64 + 0.5) / (1u64 << 53) as f64
     }
@@ -60,7 +61,7 @@ impl Random {
         low + (high - low) * self.unit()
     }
 
-    /// Mean 0, variance 1: Box and Muller's transform, one of its two values.
+    /// Returns a standard normal sample, using one of the two values of the Box-Muller transform.
     pub fn normal(&mut self) -> f64 {
         (-2.0 * self.unit().ln()).sqrt() * (std::f64::consts::TAU * self.unit()).cos()
     }

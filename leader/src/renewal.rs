@@ -1,10 +1,11 @@
-//! A rolling change of machines: one more is launched, and when it serves one of the old ones goes, until none is left.
+//! Rolling replacement of machines. The orchestrator launches one extra node and, once that node serves, drains an old
+//! one. It repeats this until no old machine remains.
 //!
 //! ```text
-//!  N serve, an old one among them --> N + 1 wanted --> N + 1 serve --> N wanted, an old one drains --> gone --> again
+//!  N serving, some old --> target N + 1 --> N + 1 serving --> target N, drain an old node --> repeat
 //! ```
-//! Which ones are old is in the nodes ([`NodeView::outdated`]); how far it has come, in the plan ([`Plan::renews`]). So a successor
-//! goes on with it, and whoever stops it leaves a cluster as any other.
+//! [`NodeView::outdated`] marks the old machines, and [`Plan::renews`] records the progress. A new orchestrator can
+//! therefore continue a renewal, and stopping a renewal needs no cleanup.
 //!
 //! [`Plan::renews`]: crate::plan::Plan::renews
 
@@ -13,17 +14,17 @@ use mtxfleet_wire::NodeId;
 use crate::engine::victim::{self, VictimReason};
 use crate::engine::{Condition, Decision, NodeView};
 
-/// What a plan adds to a decision that nothing has to change.
+/// The next step of a renewal. It is added to the plan only when the load requires no change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// So many are wanted until one more than `from` serves.
+    /// Keep the target at `size` until more than `from` nodes are serving.
     Launch { from: u32, size: u32 },
-    /// One more serves: this one goes.
+    /// The extra node is serving, so drain this old node.
     Drain { node: NodeId, why: VictimReason },
 }
 
-/// `from`: what the last plan renews; `max`: the most nodes that may serve, but for that one more. `None`: there is nothing to renew, or
-/// not now.
+/// Returns the next renewal step, or `None` if there is nothing to renew right now. `from` is the last plan's `renews`
+/// value. `max` is the maximum cluster size, which the extra node may exceed.
 pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, max: u32) -> Option<Step> {
     let seen = &decision.inputs;
     if !nodes.iter().any(is_old) {
@@ -32,15 +33,15 @@ pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, m
     let is_sure =
         seen.draining + seen.unhealthy + seen.launching == 0 && seen.loads.values().all(|load| load.missing == 0);
     let is_there = is_sure && from.is_some_and(|from| seen.serving > from);
-    // The load may have grown meanwhile: then this one is for it, and another comes.
+    // If the load has grown in the meantime, the new node is needed for that load, so launch another one.
     let Some(from) = from.filter(|from| !is_there || decision.wanted <= *from) else {
-        // Where too many serve, the one more is there.
+        // If the cluster is already above its maximum, the surplus node serves as the extra node.
         let from = seen.size().min(max);
         return is_sure.then(|| Step::Launch { from, size: seen.size().max(from + 1) });
     };
     if is_there {
         let may_go: Vec<NodeView> = nodes.iter().filter(|node| is_old(node)).cloned().collect();
-        // Each of these serves and is outdated, so the reason that comes with it is that it is to be replaced.
+        // All candidates are serving and outdated, so the chosen reason is always replacement.
         if let Some((node, why)) = victim::choose(&may_go, 1).pop() {
             return Some(Step::Drain { node, why });
         }
@@ -48,7 +49,8 @@ pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, m
     Some(Step::Launch { from, size: seen.size().max(from + 1) })
 }
 
-/// Old ones are left, and none of them may go now: the one more stays for them, while the load needs as many as `from` beside it.
+/// Whether the extra node must be kept because old nodes remain but none can be drained yet. This applies only while
+/// the load still needs `from` nodes.
 pub(crate) fn waits(nodes: &[NodeView], decision: &Decision, from: Option<u32>) -> bool {
     let mut old = nodes.iter().filter(|node| is_old(node)).peekable();
     let is_for_them = from.is_some_and(|from| decision.inputs.serving <= from + 1 && decision.wanted >= from);
@@ -97,15 +99,15 @@ mod tests {
         fn new(min: u32, max: u32) -> Self {
             let usual = distribution_orchestrator::policy();
             let policy = Policy { min, max, spare: 0.0, lead: Lead { gain: 0.0, ..usual.lead }, ..usual };
-            Self { orchestrator: Orchestrator::new(Role::Distribution, policy).expect("good"), at: 0 }
+            Self { orchestrator: Orchestrator::new(Role::Distribution, policy).expect("valid policy"), at: 0 }
         }
 
-        /// Size and drains of the plan that holds after this look.
+        /// Runs one evaluation and returns the size and the drains of the resulting plan.
         fn look(&mut self, nodes: &[NodeView], manner: Manner) -> (u32, Vec<String>) {
             self.at += 1;
             let now = Mono(Duration::from_secs(self.at));
             self.orchestrator.steer(now, UnixMillis(0), TOKEN, nodes, None, manner);
-            let Plan { size, drains, .. } = self.orchestrator.plan().expect("made").clone();
+            let Plan { size, drains, .. } = self.orchestrator.plan().expect("a plan exists").clone();
             (size, drains.keys().map(ToString::to_string).collect())
         }
     }
@@ -114,7 +116,7 @@ mod tests {
     fn where_too_many_serve_nobody_is_launched_before_an_old_one_goes() {
         let mut world = World::new(2, 2);
         let nodes = ["a", "b", "c"].map(|name| node(name, name != "c", 5.0));
-        // The first look only takes them in, as for a while nothing shrinks.
+        // The first evaluation only records the nodes, because the down window has not passed.
         let sizes = [(); 3].map(|()| world.look(&nodes, Manner::Act));
         assert!(sizes.iter().all(|(size, _)| *size <= 3) && sizes[2].1.len() == 1, "{sizes:?}");
     }
@@ -125,17 +127,17 @@ mod tests {
         let mut nodes = vec![node("a", true, 5.0), node("b", true, 5.0)];
         world.look(&nodes, Manner::Act);
         assert_eq!(world.look(&nodes, Manner::Act), (3, vec![]));
-        assert_eq!(world.look(&nodes, Manner::Act), (3, vec![]), "however long that takes");
+        assert_eq!(world.look(&nodes, Manner::Act), (3, vec![]), "the target stays until the node appears");
         nodes.push(NodeView { condition: Condition::Launching, ..node("c", false, 0.0) });
         assert_eq!(world.look(&nodes, Manner::Act), (3, vec![]));
         nodes[2] = node("c", false, 0.0);
         let (size, drains) = world.look(&nodes, Manner::Act);
         assert!(size == 2 && (drains == ["a"] || drains == ["b"]), "{drains:?}");
         nodes.retain(|node| node.node.as_str() != drains[0]);
-        assert_eq!(world.look(&nodes, Manner::Act), (3, vec![]), "and again");
-        assert_eq!(world.look(&nodes, Manner::Hold).0, 2, "while it is paused nobody is launched");
+        assert_eq!(world.look(&nodes, Manner::Act), (3, vec![]), "the next round starts");
+        assert_eq!(world.look(&nodes, Manner::Hold).0, 2, "nothing is launched while paused");
         nodes.iter_mut().for_each(|node| node.outdated = false);
-        assert_eq!(world.look(&nodes, Manner::Act), (2, vec![]), "none is left");
+        assert_eq!(world.look(&nodes, Manner::Act), (2, vec![]), "no old node remains");
     }
 
     #[test]

@@ -1,9 +1,10 @@
-//! The engine on a virtual clock, beside its peers' rules, over a trace of load.
+//! Runs the scaling engine and competing autoscalers over a load trace in virtual time. `mtxfleet simulate` and the
+//! benchmarks use it to compare policies.
 //!
-//! The world is kept simple, and the same for every rule: a node carries a fixed number of readers (and bits, and CPU, where the
-//! trace has them), readers spread evenly
-//! over the nodes that serve, a launched node serves after the lead and is paid from its launch, a draining node is paid
-//! until its drain ends and carries nothing that counts. Figures are as old as the lag when they are seen.
+//! The model is simple and identical for every autoscaler. Each node has a fixed capacity for readers, and for
+//! bandwidth and CPU if the trace has them. Readers are spread evenly over the serving nodes. A launched node is paid
+//! for immediately and serves after the lead time. A draining node is paid for until its drain ends, but provides no
+//! capacity. Metrics are delayed by the lag.
 
 pub mod clairvoyant;
 pub mod csv;
@@ -19,37 +20,37 @@ use mtxfleet_wire::{Mono, UnixMillis};
 use frontier::Frontier;
 pub use trace::Trace;
 
-/// How a cluster behaves, whoever sizes it.
+/// The properties of the simulated cluster, which do not depend on the autoscaler.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct World {
-    /// From launch to first reader.
+    /// The time from launch to first reader.
     pub lead: Duration,
-    /// Age of a figure when it is seen.
+    /// The age of a metric when the autoscaler sees it.
     pub lag: Duration,
-    /// From the order to drain to the end of the node.
+    /// The time from a drain request until the node terminates.
     pub drain: Duration,
-    /// Readers, or cameras, that one node carries.
+    /// One node's capacity in readers or cameras.
     pub per_node: f64,
-    /// Bits per second that one node carries; counts where the trace has bandwidth.
+    /// One node's capacity in bits per second. It is used only if the trace has bandwidth.
     pub bandwidth_per_node: f64,
     pub min: u32,
     pub max: u32,
 }
 
 impl World {
-    /// Nodes without which a load of so many nodes' worth would be over capacity, within the range.
+    /// Returns the number of nodes needed for a load that is given in nodes, limited to `min..=max`.
     pub fn nodes_for(&self, worth: f64) -> u32 {
         (worth.ceil() as u32).clamp(self.min, self.max)
     }
 
-    /// What one step's figures come to, in nodes' worth: the largest of what is known.
+    /// Converts one step's metrics to a load in nodes. The result is the largest of the known metrics.
     fn worth(&self, readers: Option<f64>, bandwidth: Option<f64>, cpu: Option<f64>) -> f64 {
         let readers = readers.map(|readers| readers / self.per_node);
         let bandwidth = bandwidth.map(|bandwidth| bandwidth / self.bandwidth_per_node);
         [readers, bandwidth, cpu].into_iter().flatten().fold(0.0, f64::max)
     }
 
-    /// Nodes' worth at each step of `trace`, whether anybody said so or not.
+    /// Returns the true load in nodes at each step of `trace`, including steps where metrics were not reported.
     pub fn needed(&self, trace: &Trace) -> Vec<f64> {
         let at = |series: &Option<trace::Series>, at: usize| series.as_ref().map(|series| series.values[at]);
         let readers = trace.readers.values.iter().enumerate();
@@ -59,65 +60,66 @@ impl World {
     }
 }
 
-/// What a rule sees. A figure is `None` where nobody said it.
+/// What an autoscaler observes at one step. A metric is `None` if it was not reported.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Look {
     pub wall: UnixMillis,
     pub readers: Option<f64>,
     pub bandwidth: Option<f64>,
-    /// In nodes' worth.
+    /// The total CPU usage, in units of one node.
     pub cpu: Option<f64>,
-    /// The largest of what is known, in nodes' worth.
+    /// The largest of the known metrics, expressed in nodes.
     pub worth: f64,
-    /// A figure that the trace has was not said.
+    /// Whether a metric that the trace contains was not reported at this step.
     pub incomplete: bool,
     pub serving: u32,
     pub launching: u32,
     pub draining: u32,
 }
 
-/// What a rule wants done now.
+/// The change that an autoscaler requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Resize {
-    /// Drains to be cancelled.
+    /// The number of drains to cancel.
     pub cancel: u32,
     pub launch: u32,
-    /// Nodes to be drained; launching ones end at once, before those that serve.
+    /// The number of nodes to remove. Launching nodes are terminated first, without a drain.
     pub drain: u32,
 }
 
-/// Something that sizes a cluster.
+/// An autoscaler that can be simulated.
 pub trait Rule {
     fn wish(&mut self, now: Mono, seen: Look) -> Resize;
 }
 
-/// What a run came to.
+/// The result of one simulation run.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Outcome {
     pub node_hours: f64,
     pub viewer_seconds: f64,
-    /// Of those, spent above what the serving nodes carry.
+    /// The viewer-seconds that exceeded the capacity of the serving nodes.
     pub over_viewer_seconds: f64,
-    /// Seconds in which there were any.
+    /// The number of seconds during which the cluster was over capacity.
     pub over_seconds: f64,
     pub launches: u32,
     pub drains: u32,
     pub cancelled: u32,
-    /// Readers moved by drains.
+    /// The number of readers moved by drains.
     pub moved: f64,
-    /// Nodes paid, at each step of the trace.
+    /// The number of nodes paid for at each step of the trace.
     pub paid: Vec<u32>,
-    /// Nodes that serve, at each step of the trace.
+    /// The number of serving nodes at each step of the trace.
     pub serving: Vec<u32>,
 }
 
 impl Outcome {
-    /// Share of viewer-seconds over capacity.
+    /// Returns the fraction of viewer-seconds that were over capacity.
     pub fn over_share(&self) -> f64 {
         if self.viewer_seconds > 0.0 { self.over_viewer_seconds / self.viewer_seconds } else { 0.0 }
     }
 
-    /// Counts the readers of so many `seconds`, and those that `serving` nodes do not carry, where all take `needed` nodes' worth.
+    /// Accounts for one step of length `seconds`. `needed` is the load in nodes, and the part that exceeds `serving`
+    /// counts as over capacity.
     fn serve(&mut self, readers: f64, needed: f64, serving: u32, seconds: f64) {
         let over = if needed > 0.0 { readers * (1.0 - f64::from(serving) / needed).max(0.0) } else { 0.0 };
         self.viewer_seconds += readers * seconds;
@@ -126,39 +128,40 @@ impl Outcome {
     }
 }
 
-/// What the rules came to on one load, as tables and the picture show it.
+/// The results of all autoscalers on one trace, for tables and the chart.
 #[derive(Debug)]
 pub struct Comparison<'a> {
     pub trace: &'a Trace,
     pub world: &'a World,
-    /// The policy first, then its peers, fixed, and last the clairvoyant.
+    /// The results in display order: the policy, the competing autoscalers, the fixed cluster, and the clairvoyant
+    /// optimum.
     pub rows: &'a [(String, Outcome)],
     pub frontiers: &'a [Frontier],
-    /// Which load this was.
+    /// A description of the trace.
     pub what: &'a str,
-    /// Of what it was: `readers` or `cameras`.
+    /// The unit of the load: `readers` or `cameras`.
     pub unit: &'a str,
 }
 
 impl Comparison<'_> {
-    /// Of the rule whose name begins so.
+    /// Returns the result of the autoscaler whose name starts with `named`.
     pub fn outcome(&self, named: &str) -> Option<&Outcome> {
         self.rows.iter().find(|(name, _)| name.starts_with(named)).map(|(_, outcome)| outcome)
     }
 }
 
-/// Runs `rule` over `trace`, from a cluster that fits its first moment.
+/// Runs `rule` over `trace`, starting with a cluster that fits the first step.
 pub fn run(trace: &Trace, world: &World, rule: &mut dyn Rule) -> Outcome {
     let first = world.needed(trace).first().copied().unwrap_or_default();
     run_from(world.nodes_for(first), trace, world, rule)
 }
 
-/// The same from a cluster of `start` nodes.
+/// Runs `rule` over `trace`, starting with `start` nodes.
 pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -> Outcome {
     let step = trace.step.as_secs_f64();
     let lag = (world.lag.as_secs_f64() / step).round() as usize;
     let mut serving = start;
-    // When each launch is ready and each drain is over, the earliest first.
+    // The times at which launches and drains complete, earliest first.
     let (mut launching, mut draining) = (Vec::<Mono>::new(), Vec::<Mono>::new());
     let needed = world.needed(trace);
     let said = |series: &Option<trace::Series>| series.as_ref().map(trace::Series::said);

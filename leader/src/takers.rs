@@ -1,6 +1,6 @@
-//! The nodes that pulled cameras are placed on, steadied: a node that goes is taken out at once, one that comes is taken
-//! in when it has been fit for a while, and one in doubt stays what it was. Without this, a node that flaps would move its
-//! share of all cameras each time.
+//! Tracks which nodes are eligible to pull cameras, with hysteresis. A node that leaves service is removed immediately,
+//! a new node is added once it has been healthy for a while, and a briefly unhealthy node keeps its status. Otherwise a
+//! flapping node would move its share of the cameras on every change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,28 +9,28 @@ use mtxfleet_wire::{Mono, NodeId};
 
 use crate::health::DOUBTED_FOR;
 
-/// What a node is good for now.
+/// A node's current ability to pull cameras.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fitness {
-    /// In service.
+    /// The node is in service.
     Fit,
-    /// Silent just now, or ill, or without an inventory, or its MediaMTX is away: perhaps back in a moment, and moving its
-    /// cameras takes as long.
+    /// The node is unresponsive or unhealthy, has no inventory, or cannot reach its MediaMTX. It may recover sooner
+    /// than its cameras could be moved.
     InDoubt,
-    /// Draining, offline, dead.
+    /// The node is draining, offline or dead.
     Out,
 }
 
 #[derive(Debug, Clone, Default)]
 pub struct Takers {
     in_use: BTreeSet<NodeId>,
-    /// What each node is good for, and since when.
+    /// Each node's fitness, and since when it has had that fitness.
     since: BTreeMap<NodeId, (Fitness, Mono)>,
 }
 
 impl Takers {
-    /// `seen`: every node of the role, this one among them; who is not named is out. `settle`: for how long a node is fit
-    /// before it takes cameras.
+    /// Updates and returns the eligible nodes. `seen` lists every ingestion node including this one, and any node not
+    /// listed is removed. A node must be fit for `settle` before it gets cameras.
     pub fn look(&mut self, now: Mono, settle: Duration, seen: &BTreeMap<NodeId, Fitness>) -> &BTreeSet<NodeId> {
         let known = |node: &NodeId| seen.get(node).is_some_and(|fitness| *fitness != Fitness::Out);
         self.in_use.retain(known);
@@ -44,7 +44,8 @@ impl Takers {
                 _ => {}
             }
         }
-        // Who has just started hears of the others a moment after itself, and would take all cameras for that moment.
+        // A newly started agent sees itself slightly before it sees the other nodes. Add all fit nodes together, or it
+        // would briefly take every camera.
         if knew_nobody && !self.in_use.is_empty() {
             let fit = seen.iter().filter(|(_, fitness)| **fitness == Fitness::Fit);
             self.in_use.extend(fit.map(|(node, _)| node.clone()));
@@ -73,8 +74,8 @@ mod tests {
         assert_eq!(look(&mut takers, 6, &[("a", Fit), ("b", Fit)]), ["a"]);
         assert_eq!(look(&mut takers, 11, &[("a", Fit), ("b", Fit)]), ["a", "b"]);
         assert_eq!(look(&mut takers, 12, &[("a", Out), ("b", Fit)]), ["b"]);
-        assert_eq!(look(&mut takers, 13, &[("a", Fit), ("b", Fit)]), ["b"], "it has to settle again");
-        assert_eq!(look(&mut takers, 18, &[("a", Fit)]), ["a"], "who is not named is out");
+        assert_eq!(look(&mut takers, 13, &[("a", Fit), ("b", Fit)]), ["b"], "the node must settle again");
+        assert_eq!(look(&mut takers, 18, &[("a", Fit)]), ["a"], "an unlisted node is removed");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Whether a term is the latest, asked of the registry before each call that only an orchestrator in office may make. A lease by
-//! itself does not say so: its holder may have been held up, and Redis may have lost it.
+//! Confirms with the registry that an orchestrator's term is still the latest, before each cloud call that changes a
+//! group. The lease alone is not proof, because the holder may have stalled or Redis may have lost the lease.
 
 use std::time::Duration;
 
@@ -7,31 +7,33 @@ use mtxfleet_wire::Mono;
 
 use crate::calls::Calls;
 
-/// The registry has so long to answer, and its word is good for a call made within so long.
+/// How long to wait for the registry's response. A confirmation is then valid for `CONFIRMATION_TTL`.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const GOOD_FOR: Duration = Duration::from_secs(1);
 
-/// After it could not be asked.
+/// The retry delay after the registry was unreachable.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
-/// The registry's answer to writes that count only while their term is the latest. The question is such a write, of nothing.
+/// The result of a fenced write, which succeeds only if its term is the latest. A term check is a fenced write with no
+/// data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FencedAnswer {
     Written,
-    /// Nothing was written: the latest term has this number, and is not the writer's. (0: Redis has lost it.)
+    /// Nothing was written, because the latest term has this epoch and is not the writer's. The epoch is 0 if Redis has
+    /// lost the term.
     Superseded {
         epoch: u64,
     },
-    /// No answer in time; whether it was written is not known.
+    /// The registry did not respond in time. The write may or may not have happened.
     Unreachable(String),
 }
 
-/// What stands before a call.
+/// Whether a cloud call may proceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Clearance {
-    /// Nothing: it may be made now.
+    /// The term is confirmed, and the call may be made now.
     Given,
-    /// The question with this number, to be answered by [`TermCheck::answered`].
+    /// Send a term check with this number first, and pass the response to [`TermCheck::answered`].
     Ask(u64),
     NotYet,
 }
@@ -50,7 +52,7 @@ impl Default for TermCheck {
 }
 
 impl TermCheck {
-    /// Before a call. Each needs a clearance of its own.
+    /// Requests clearance for one cloud call. Each confirmation authorizes only one call.
     pub fn clear(&mut self, now: Mono, calls: &mut Calls) -> Clearance {
         match *self {
             Self::Passed { at } if now.since(at) <= GOOD_FOR => {
@@ -67,7 +69,7 @@ impl TermCheck {
         }
     }
 
-    /// False for an answer that nobody waits for.
+    /// Handles the registry's response. Returns false if it belongs to an abandoned check.
     pub fn answered(&mut self, now: Mono, number: u64, answer: &FencedAnswer) -> bool {
         let is_awaited = matches!(self, Self::Asked { number: asked, .. } if *asked == number);
         if is_awaited {

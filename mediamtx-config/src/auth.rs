@@ -1,6 +1,6 @@
-//! Who may do what on a server.
+//! Renders MediaMTX's authentication settings.
 //!
-//! MediaMTX has one method at a time, and beside `http` or `jwt` the users of its file count for nothing (v1.20.1).
+//! MediaMTX uses one authentication method at a time. With `http` or `jwt`, it ignores the users in its file (v1.20.1).
 
 use std::net::SocketAddr;
 
@@ -8,12 +8,12 @@ use crate::common::{Common, Credential};
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::{Map, Yaml};
 
-/// Who may do what on this server: the operator's own rules. The fleet's are added to them.
+/// The operator's access rules for a server. The fleet's own user is added when rendering.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Auth {
-    /// Users in the file.
+    /// MediaMTX checks a list of users in its file.
     Internal { users: Vec<User> },
-    /// The agent beside this server is asked, which knows the fleet's own credential and who else may do what.
+    /// MediaMTX asks the local agent, which checks both the fleet's credentials and the operator's rules.
     Agent { address: SocketAddr },
 }
 
@@ -35,10 +35,10 @@ impl Auth {
 /// One entry of `authInternalUsers`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct User {
-    /// `any` is everyone, anonymous ones too; the password is then unused.
+    /// The user `any` matches everyone, including anonymous clients, and its password is ignored.
     pub user: String,
     pub password: String,
-    /// Addresses and networks it may come from; empty: any.
+    /// The addresses and networks from which the user may connect. Empty allows all.
     pub ips: Vec<String>,
     pub permissions: Vec<Permission>,
 }
@@ -62,18 +62,18 @@ impl User {
     }
 
     fn check(&self, name: &str) -> Result<(), InvalidSetting> {
-        // MediaMTX's conf/credential.go: other characters make it refuse the whole file.
+        // MediaMTX rejects the whole file if a credential has other characters (`conf/credential.go`).
         let fits = |c: char| c.is_ascii_alphanumeric() || "!$()*+.;<=>[]^_-{}@#&".contains(c);
         for (part, text) in [("user", &self.user), ("password", &self.password)] {
             let hashed = text.starts_with("sha256:") || text.starts_with("argon2:");
             if !hashed && !text.chars().all(fits) {
-                let problem = "may hold A-Z a-z 0-9 and ! $ ( ) * + . ; < = > [ ] ^ _ - { } @ # & only; or give its \
-                               sha256: or argon2: hash";
+                let problem = "may contain only A-Z a-z 0-9 and ! $ ( ) * + . ; < = > [ ] ^ _ - { } @ # &, unless given \
+                 as a sha256: or argon2: hash";
                 return invalid(&format!("{name}.{part}"), problem);
             }
         }
         if self.user.is_empty() || (self.user != "any" && self.password.is_empty()) {
-            return invalid(name, "needs a user and a password; for everyone write the user \"any\"");
+            return invalid(name, "needs a user and a password; to allow everyone, use the user \"any\"");
         }
         Ok(())
     }
@@ -98,7 +98,7 @@ impl std::fmt::Debug for User {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Permission {
     pub action: Action,
-    /// A path, or a regular expression after `~`; empty: every path.
+    /// A path, or `~` followed by a regular expression. Empty matches every path.
     pub path: String,
 }
 
@@ -120,7 +120,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// As MediaMTX calls it.
+    /// Returns the action's name in MediaMTX's configuration.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Publish => "publish",
@@ -141,7 +141,7 @@ impl Common {
                 for Credential { user, password } in
                     std::iter::once(&self.fleet.credential).chain(&self.fleet.next_credential)
                 {
-                    // An agent reads its own node's streams, and warms them, also where viewers need a credential.
+                    // The fleet's user may always read, because agents warm streams even if viewers need credentials.
                     all.push(User::named(user, password, [Action::Read]).render());
                     all.push(User::named(user, password, local).on_loopback().render());
                 }

@@ -1,7 +1,7 @@
-//! What both kinds of node say to MediaMTX, and how it is rendered.
+//! The MediaMTX settings that both node roles share, and their rendering.
 //!
-//! Keys are those of MediaMTX 1.20 (its `mediamtx.yml` and the pages Authentication, Control API and RTSP-specific
-//! features of its documentation).
+//! The keys are those of MediaMTX 1.20. See its `mediamtx.yml` and the documentation pages Authentication, Control API
+//! and RTSP-specific features.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -11,22 +11,23 @@ use crate::protocols::Protocols;
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
 
-/// What must be alike on every node of a fleet, since a relay that splits packets otherwise than its source renumbers
-/// them, and then two legs of a stream no longer carry the same sequence numbers.
+/// Settings that must be identical on every node. A server that splits packets differently from its source renumbers
+/// them, and two legs of a stream would then have different sequence numbers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FleetWide {
-    /// The fleet's own user: pulls between nodes, playback, API.
+    /// The fleet's own user, for pulls between nodes, playback and the API.
     pub credential: Credential,
-    /// Accepted beside it, while the fleet goes over to it (none).
+    /// A second credential that is accepted during a key rotation. Default: none.
     pub next_credential: Option<Credential>,
-    /// Largest UDP payload in bytes, 512 to 1472 (1452); RTP packets are cut to 12 bytes less, on TCP too.
+    /// The maximum UDP payload in bytes, from 512 to 1472. RTP payloads are limited to 12 bytes less, even over TCP.
+    /// Default: 1452.
     pub udp_max_payload_size: u16,
-    /// Takes 10 bytes off the largest packet unless it is `No`, hence alike everywhere.
+    /// Any value other than `No` reduces the maximum packet size by 10 bytes, so it must match on all nodes.
     pub rtsp_encryption: RtspEncryption,
-    /// A PEM file with certificate and key: HLS, WHEP and RTMP then speak nothing but TLS (none).
+    /// A PEM file with a certificate and key. If set, HLS, WHEP and RTMP accept only TLS. Default: none.
     pub players_pem: Option<String>,
-    /// Packets waiting for one reader before any is discarded; a power of two (2048, which is 3 s at 8 Mbit/s, where
-    /// MediaMTX's own 512 is under one).
+    /// The number of packets queued per reader before any are discarded. Must be a power of two. The default of 2048
+    /// holds 3 s at 8 Mbit/s, whereas MediaMTX's default of 512 holds less than 1 s.
     pub write_queue_size: u32,
 }
 
@@ -49,7 +50,7 @@ impl From<Credential> for FleetWide {
     }
 }
 
-/// A user name and its password, or their `sha256:` / `argon2:` hashes. `Debug` shows no password.
+/// A user name and password, or their `sha256:` or `argon2:` hashes. The `Debug` output hides the password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credential {
     pub user: String,
@@ -61,12 +62,12 @@ impl Credential {
         Self { user: user.into(), password: password.into() }
     }
 
-    /// For the user part of a URL, where the password must be plain: percent-encoded `user:password`.
+    /// Checks that the credential can be written into a URL without hashing or percent-encoding.
     fn check_plain(&self, name: &str) -> Result<(), InvalidSetting> {
         for (part, text) in [("user", &self.user), ("password", &self.password)] {
             let safe = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
             if text.is_empty() || !text.chars().all(safe) {
-                let problem = "must not be empty, and may hold A-Z a-z 0-9 . _ - only, since it also stands in a URL";
+                let problem = "must not be empty and may contain only A-Z a-z 0-9 . _ - because it is used in a URL";
                 return invalid(&format!("{name}.{part}"), problem);
             }
         }
@@ -80,7 +81,7 @@ impl std::fmt::Debug for Credential {
     }
 }
 
-/// RTSP over TLS beside or instead of plain RTSP.
+/// Whether RTSP over TLS is offered in addition to plain RTSP, or instead of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RtspEncryption {
     No,
@@ -88,24 +89,26 @@ pub enum RtspEncryption {
     Strict { address: SocketAddr, key: String, certificate: String },
 }
 
-/// The part of a server's settings that does not depend on its role.
+/// The settings of a server that do not depend on its role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Common {
     pub fleet: FleetWide,
-    /// Where cameras publish, readers connect and other nodes pull (0.0.0.0:8554).
+    /// The RTSP address for cameras, readers and other nodes. Default: 0.0.0.0:8554.
     pub rtsp: SocketAddr,
-    /// Loopback (127.0.0.1:9997).
+    /// The control API's address, which must be on loopback. Default: 127.0.0.1:9997.
     pub api: SocketAddr,
-    /// Loopback (127.0.0.1:9998).
+    /// The metrics address, which must be on loopback. Default: 127.0.0.1:9998.
     pub metrics: SocketAddr,
-    /// The operator's own rules (anyone may read, and on an ingestion node publish); the fleet's user may read beside them.
+    /// The operator's access rules. By default, anyone may read, and may publish on an ingestion node. The fleet's user
+    /// may always read.
     pub auth: Auth,
-    /// Whether API and metrics need no credential from this machine, as MediaMTX has it by default (false).
+    /// Whether local clients may use the API and metrics without credentials, as in MediaMTX's stock configuration.
+    /// Default: false.
     pub anonymous_loopback_api: bool,
-    /// Addresses and networks of load balancers that tell a client's own address: over RTSP by the PROXY protocol, over HTTP
-    /// in `X-Forwarded-For` (none).
+    /// The addresses and networks of load balancers that are trusted to report a client's address, with the PROXY
+    /// protocol for RTSP or `X-Forwarded-For` for HTTP. Default: none.
     pub trusted_proxies: Vec<String>,
-    /// Beside RTSP (none).
+    /// Protocols other than RTSP. Default: none.
     pub protocols: Protocols,
 }
 
@@ -123,7 +126,7 @@ impl Common {
         }
     }
 
-    /// The beginning of its file, to which each role adds the rest.
+    /// Renders the first part of the file. Each role appends its own settings.
     pub(crate) fn render(&self, read_timeout: Duration, playback: Option<SocketAddr>) -> Result<Map, InvalidSetting> {
         self.check(playback)?;
         let mut map = Map::default();
@@ -131,13 +134,13 @@ impl Common {
             .put("readTimeout", read_timeout)
             .put("writeTimeout", Duration::from_secs(10))
             .put_explained(
-                "Alike on every node of the fleet: a relay that splits packets renumbers them.",
+                "Must be the same on every node, because a server that splits packets renumbers them.",
                 "writeQueueSize",
                 u64::from(self.fleet.write_queue_size),
             )
             .put("udpMaxPayloadSize", u64::from(self.fleet.udp_max_payload_size));
         self.render_auth(&mut map);
-        // MediaMTX lets pages of every origin ask, by default: one that a user of this machine has open, too.
+        // Disable CORS. By default, MediaMTX accepts requests from any web page, including one open in a local browser.
         let none = Vec::<&str>::new;
         map.put("api", true).put("apiAddress", self.api).put("apiAllowOrigins", none());
         map.put("metrics", true).put("metricsAddress", self.metrics).put("metricsAllowOrigins", none());
@@ -161,10 +164,10 @@ impl Common {
             next.check_plain("fleet.next_credential")?;
         }
         if !(512..=1472).contains(&self.fleet.udp_max_payload_size) {
-            return invalid("fleet.udp_max_payload_size", "give 512 to 1472 bytes");
+            return invalid("fleet.udp_max_payload_size", "must be from 512 to 1472 bytes");
         }
         if !self.fleet.write_queue_size.is_power_of_two() || self.fleet.write_queue_size > 1 << 20 {
-            return invalid("fleet.write_queue_size", "give a power of two up to 1048576, such as 2048");
+            return invalid("fleet.write_queue_size", "must be a power of two up to 1048576, such as 2048");
         }
         setting::loopback("api", self.api)?;
         setting::loopback("metrics", self.metrics)?;

@@ -1,6 +1,6 @@
-//! `mediamtx.yml` of a distribution node: viewers and workers read here, and each stream is pulled from its owner on
-//! demand. The file never changes while streams come and go: one path matches every name, and its source is the local
-//! agent, which answers `302` with the owner's address, or relays the stream; the file is the same either way.
+//! Renders `mediamtx.yml` for a distribution node, which pulls each stream from its owner on demand. The file does not
+//! change as streams come and go. A single path matches every name, and its source is the local agent, which either
+//! redirects to the owner or relays the stream.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,51 +11,54 @@ use crate::document::Document;
 use crate::setting::{self, InvalidSetting};
 use crate::yaml::Map;
 
-const HEADING: &str = "# Distribution node of mtxfleet, for MediaMTX 1.20. Rendered: edit its settings instead.\n";
+const HEADING: &str = "# Distribution node of mtxfleet, for MediaMTX 1.20. Generated file, do not edit.\n";
 
-/// An owner that sends nothing for so long is gone. Beside a camera's rare pictures its MediaMTX sends a report every
-/// 10 s (`senderReportPeriod` of gortsplib).
+/// An owner that sends nothing for this long is considered gone. Even if a camera sends frames rarely, the owner's
+/// MediaMTX sends an RTCP report every 10 s (gortsplib's `senderReportPeriod`).
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Pass on the wall time that the ingestion node gave each frame, so that every node tells the same time for the
-/// same frame. By that time two sessions of `players/mtxfleet.js` over HLS show the same picture when one takes the
-/// other's place, and a worker finds in recordings where it was; with the nodes' own times both would be off by what their
-/// clocks are.
+/// Keeps the wall-clock time that the ingestion node gave each frame, so that all nodes report the same time for the
+/// same frame. `players/mtxfleet.js` relies on this to switch between HLS sessions at the same frame, and workers rely
+/// on it to find their position in recordings. Otherwise both would be off by the nodes' clock skew.
 ///
-/// It has a price at a cold start: MediaMTX skips what comes before the first sender report, and the owner's MediaMTX sends
-/// that one right after the first packet of a keyframe (gortsplib's `rtpsender`, which knows no other packet whose time is
-/// sure). So the first keyframe is cut, some 5 to 12 packets of it, and pictures begin with the second. An agent that
-/// relays sends the report first, and a stream that somebody reads already is not concerned.
+/// This delays a cold start. MediaMTX drops packets until the first sender report, and the owner sends that report just
+/// after the first packet of a keyframe (gortsplib's `rtpsender` trusts the time of no other packet). The first
+/// keyframe therefore loses 5 to 12 packets, and video starts at the second. Relay mode avoids this by sending the
+/// report first. Streams that already have a reader are not affected.
 const USE_ABSOLUTE_TIMESTAMP: bool = true;
 
-/// Settings of a distribution node; [`DistributionServer::new`] fills in all that has a default.
+/// The settings of a distribution node. [`DistributionServer::new`] fills in the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DistributionServer {
     pub common: Common,
-    /// Id of this node; the pulls carry it as `?pull=ID`, so that nobody takes them for readers.
+    /// This node's ID. Pulls include it as `?pull=ID`, so that owners do not count them as readers.
     pub node: String,
-    /// The local agent's resolver, by IP or, for a fixed upstream, any RTSP server's address.
+    /// The address of the local agent's resolver, or of any RTSP server that serves as a fixed upstream.
     pub resolver: SocketAddr,
-    /// HLS (off).
+    /// HLS settings. Default: off.
     pub hls: Option<Hls>,
-    /// WebRTC, read over WHEP (off).
+    /// Settings for WebRTC over WHEP. Default: off.
     pub webrtc: Option<WebRtc>,
-    /// Readers are held so long for the owner to be found and to answer (10 s); over the resolver's own hold.
+    /// How long a reader waits for the owner to be found and to respond. Must exceed the resolver's hold time. Default:
+    /// 10 s.
     pub start_timeout: Duration,
-    /// A stream is pulled so long after its last reader left (10 s): a worker that comes back finds it warm.
+    /// How long a stream stays open after its last reader leaves, so that a returning worker finds it warm. Default: 10
+    /// s.
     pub close_after: Duration,
-    /// SHA-256 of the one certificate that owners are trusted by behind `rtsps://` (none: the machine's authorities judge).
+    /// The SHA-256 fingerprint of the only certificate accepted from owners over `rtsps://`. By default, the system's
+    /// certificate authorities are used.
     pub trusts: Option<String>,
-    /// Sites whose pages may play by HLS and WebRTC, beside MediaMTX's own (none is named: all may).
+    /// The origins of other sites whose pages may play over HLS and WebRTC. By default, all origins are allowed.
     pub origins: Option<Vec<String>>,
 }
 
-/// Of the variant `lowLatency`, which Apple devices want over TLS.
+/// HLS settings. The variant is always `lowLatency`, for which Apple devices require TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hls {
     pub address: SocketAddr,
-    /// Any balancer is believed what it says of a client's address, and not only `trusted_proxies` (false): a session is held to one
-    /// address, and goes on through another balancer so. Nobody may be judged by his address then.
+    /// Whether to trust `X-Forwarded-For` from any address, not only `trusted_proxies`. MediaMTX ties a session to one
+    /// client address, so this lets it continue through another balancer. Access rules must then not depend on
+    /// addresses. Default: false.
     pub believes_all: bool,
 }
 
@@ -65,22 +68,23 @@ impl Hls {
     }
 }
 
-/// Signalling crosses the load balancer; media goes straight to this node, which must be reachable for it.
+/// WebRTC settings. Signalling passes through the load balancer, but viewers must be able to reach this node directly
+/// for media.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebRtc {
-    /// WHEP, over HTTP.
+    /// The HTTP address for WHEP signalling.
     pub address: SocketAddr,
-    /// Media.
+    /// The UDP address for media.
     pub udp: SocketAddr,
-    /// Media over TCP, for viewers whose network lets no UDP through (none).
+    /// The TCP address for media, for viewers whose network blocks UDP. Default: none.
     pub tcp: Option<SocketAddr>,
-    /// Public addresses or names of this node, where they are not those of its interfaces.
+    /// Public addresses or host names of this node that are not assigned to its interfaces.
     pub additional_hosts: Vec<String>,
 }
 
 impl DistributionServer {
-    /// `fleet` is the credential that every member uses between nodes, `node` this node's id, `resolver` where its
-    /// agent's resolver listens.
+    /// Creates settings with defaults. `fleet` is the credential that nodes use with each other, `node` is this node's
+    /// ID, and `resolver` is the address of its agent's resolver.
     pub fn new(fleet: impl Into<FleetWide>, node: impl Into<String>, resolver: SocketAddr) -> Self {
         Self {
             common: Common::new(fleet.into(), Auth::anyone([Action::Read])),
@@ -95,18 +99,19 @@ impl DistributionServer {
         }
     }
 
-    /// The text of `mediamtx.yml`.
+    /// Returns the text of `mediamtx.yml`.
     ///
     /// # Errors
-    /// [`InvalidSetting`] for the first setting that MediaMTX would refuse or that would open an inner port.
+    /// Returns [`InvalidSetting`] for the first setting that MediaMTX would reject or that would expose an internal
+    /// port.
     pub fn render(&self) -> Result<String, InvalidSetting> {
         Ok(self.document()?.to_string())
     }
 
-    /// The same, to be merged with settings of the operator's own.
+    /// Returns the configuration as a document, into which the operator's settings can be merged.
     ///
     /// # Errors
-    /// As [`Self::render`].
+    /// The same as for [`Self::render`].
     pub fn document(&self) -> Result<Document, InvalidSetting> {
         self.check()?;
         let mut file = self.common.render(READ_TIMEOUT, None)?;
@@ -117,8 +122,8 @@ impl DistributionServer {
         let source = format!("rtsp://{user}:{password}@{}/$G1?pull={}", self.resolver, self.node);
         let mut path = Map::default();
         path.put_explained(
-            "The agent answers 302 with the owner's address, or with the stream itself (distribution.source). The\n\
-             credential is kept across the redirect, the query is not: the owner's address brings its own.",
+            "The agent redirects to the stream's owner or relays the stream (distribution.source). A redirect keeps the\n\
+             credentials but not the query string, so the agent adds that to the owner's address.",
             "source",
             source,
         )
@@ -173,7 +178,7 @@ impl DistributionServer {
     }
 
     fn check(&self) -> Result<(), InvalidSetting> {
-        // It stands in a query, which takes every character of a node's id.
+        // The ID is used in a query string, where all characters of a node ID are valid.
         setting::name("node", &self.node, "._-:~")?;
         setting::positive("start_timeout", self.start_timeout)?;
         setting::positive("close_after", self.close_after)?;

@@ -1,5 +1,5 @@
-//! A `mediamtx.yml` as a whole: what was rendered, an operator's own settings merged into it, and what the change from one to
-//! the next costs those who are connected.
+//! A complete `mediamtx.yml` as a tree of settings. This module merges the operator's settings into a rendered file,
+//! and determines which changes between two files would disconnect clients.
 
 use crate::yaml::{self, Map, Yaml};
 
@@ -7,43 +7,45 @@ mod needs;
 
 pub use needs::Need;
 
-/// Settings that the fleet works by, and what to do instead of writing them; `*` is any beginning, or any end. Some have an older
-/// name, too.
+/// Settings that the fleet depends on, each with the reason why it cannot be overridden. A `*` matches any prefix or
+/// suffix. Deprecated names are listed too.
 const OF_THE_FLEET: [(&str, &str); 20] = [
-    ("api*", "mediamtx.api in agent.toml sets it"),
-    ("metrics*", "mediamtx.metrics in agent.toml sets it"),
-    ("playback*", "mediamtx.playback in agent.toml sets it"),
-    ("auth*", "[access] in agent.toml says who may do what"),
-    ("externalAuthenticationURL", "[access] in agent.toml says who may do what"),
-    ("rtsp", "nodes read each other by RTSP"),
-    ("rtspDisable", "nodes read each other by RTSP"),
-    ("rtspAddress", "mediamtx.rtsp in agent.toml sets it"),
-    ("rtspsAddress", "mediamtx.rtsps in agent.toml sets it"),
-    ("rtspEncryption", "mediamtx.rtsps in agent.toml sets it"),
-    ("encryption", "mediamtx.rtsps in agent.toml sets it"),
+    ("api*", "set mediamtx.api in agent.toml instead"),
+    ("metrics*", "set mediamtx.metrics in agent.toml instead"),
+    ("playback*", "set mediamtx.playback in agent.toml instead"),
+    ("auth*", "use [access] in agent.toml instead"),
+    ("externalAuthenticationURL", "use [access] in agent.toml instead"),
+    ("rtsp", "nodes pull from each other over RTSP"),
+    ("rtspDisable", "nodes pull from each other over RTSP"),
+    ("rtspAddress", "set mediamtx.rtsp in agent.toml instead"),
+    ("rtspsAddress", "set mediamtx.rtsps in agent.toml instead"),
+    ("rtspEncryption", "set mediamtx.rtsps in agent.toml instead"),
+    ("encryption", "set mediamtx.rtsps in agent.toml instead"),
     ("rtspTransports", "UDP cannot cross a load balancer"),
     ("protocols", "UDP cannot cross a load balancer"),
-    ("rtspAuthMethods", "agents log in by `basic`"),
-    // Whoever is trusted may say that a client comes from anywhere.
-    ("*TrustedProxies", "access.balancers in agent.toml sets it"),
-    ("writeQueueSize", "it is alike on every node"),
-    ("readBufferCount", "it is alike on every node"),
-    ("udpMaxPayloadSize", "it is alike on every node"),
-    ("*recordPath", "mediamtx.recording_dir in agent.toml sets it"),
-    ("*recordFormat", "workers read what they missed in recordings of this format"),
+    ("rtspAuthMethods", "agents use `basic` authentication"),
+    // A trusted proxy can claim any client address, so this setting affects access control.
+    ("*TrustedProxies", "set access.balancers in agent.toml instead"),
+    ("writeQueueSize", "it must be the same on every node"),
+    ("readBufferCount", "it must be the same on every node"),
+    ("udpMaxPayloadSize", "it must be the same on every node"),
+    ("*recordPath", "set mediamtx.recording_dir in agent.toml instead"),
+    ("*recordFormat", "workers need this format to recover missed frames"),
 ];
 
-/// How others end that stay where they are rendered. MediaMTX's stock file, with which many begin, has a default for each.
+/// Suffixes of settings that cannot be overridden if they have a rendered value. Many operators start from MediaMTX's
+/// stock file, whose defaults would otherwise undo the agent's configuration.
 const BY_KEY: [&str; 7] =
     ["Address", "AdditionalHosts", "AllowOrigins", "Encryption", "Fingerprint", "ServerKey", "ServerCert"];
 
-/// MediaMTX's own `readTimeout`, in its stock file, too.
+/// The value of `readTimeout` in MediaMTX's stock file.
 const STOCK_TIMEOUT: &str = "10s";
 
-/// What MediaMTX changes in a path without closing it (`pathConfCanBeUpdated` in `internal/core/path_manager.go`, v1.20.1).
+/// Prefixes of path settings that MediaMTX can change without closing the path (`pathConfCanBeUpdated` in
+/// `internal/core/path_manager.go`, v1.20.1).
 const CHANGED_IN_PLACE: [&str; 2] = ["record", "forward"];
 
-/// The same of a Raspberry Pi's own camera, whose keys all begin with `rpiCamera`.
+/// Raspberry Pi camera settings that MediaMTX can change without closing the path. Each key has the prefix `rpiCamera`.
 #[rustfmt::skip]
 const OF_RPI_CAMERA: [&str; 18] = [
     "Brightness", "Contrast", "Saturation", "Sharpness", "Exposure", "FlickerPeriod", "AWB", "AWBGains", "Denoise",
@@ -61,38 +63,40 @@ impl Document {
         Self { heading, settings }
     }
 
+    /// Parses a `mediamtx.yml`.
+    ///
     /// # Errors
-    /// What is wrong, with its line.
+    /// Returns the syntax error and its line number.
     pub fn parse(text: &str) -> Result<Self, String> {
         Ok(Self::new("", yaml::parse(text)?))
     }
 
-    /// Whether this text was rendered, by this release or an older one, and not written by hand.
+    /// Whether `text` was generated by any release of mtxfleet, rather than written by hand.
     pub fn is_rendered(text: &str) -> bool {
         text.lines().next().is_some_and(|line| line.starts_with("# ") && line.contains(" node of mtxfleet, "))
     }
 
-    /// Puts an operator's own settings in the place of the rendered ones, and adds what is not there. What the fleet works by
-    /// stays, and is told: one line each.
+    /// Merges the operator's settings over the rendered ones. Settings that the fleet depends on are not overridden,
+    /// and one warning is returned for each.
     pub fn merge(&mut self, own: &Self) -> Vec<String> {
         let mut told = Vec::new();
         merge(&mut self.settings, &own.settings, "", &mut told);
         told
     }
 
-    /// Names of all paths.
+    /// Returns the names of all paths.
     pub fn paths(&self) -> impl Iterator<Item = &str> {
         self.settings.map("paths").entries().map(|(name, _)| name)
     }
 
-    /// Paths by name with their settings, each as in this file, or a JSON object as MediaMTX's API takes it.
+    /// Adds paths, each given as a name and its settings in YAML or JSON.
     ///
     /// # Errors
-    /// When one is none.
+    /// Fails if a path's settings cannot be parsed as a map.
     pub fn add_paths(&mut self, new: impl IntoIterator<Item = (String, String)>) -> Result<(), String> {
         let mut paths = self.settings.map("paths").clone();
         for (name, settings) in new {
-            // One of the operator's own stays.
+            // Never replace one of the operator's own paths.
             if paths.get(&name).is_none() {
                 paths.put(&name, Yaml::Map(yaml::parse(&settings)?));
             }
@@ -101,19 +105,19 @@ impl Document {
         Ok(())
     }
 
-    /// Whether MediaMTX reads the same in both.
+    /// Whether both documents have the same settings, ignoring comments.
     pub fn has_settings_of(&self, other: &Self) -> bool {
         self.settings == other.settings
     }
 
-    /// The paths whose `key` begins with `mark`, as [`Self::add_paths`] takes them.
+    /// Returns the paths whose setting `key` starts with `mark`, in the form that [`Self::add_paths`] takes.
     pub fn marked(&self, key: &str, mark: &str) -> Vec<(String, String)> {
         let paths = self.settings.map("paths");
         let marked = paths.entries().filter(|(_, path)| is_marked(path, key, mark));
         marked.map(|(name, _)| (name.to_owned(), paths.map(name).document())).collect()
     }
 
-    /// Without those.
+    /// Returns a copy without the paths that [`Self::marked`] selects.
     #[must_use]
     pub fn without_marked(&self, key: &str, mark: &str) -> Self {
         let mut paths = Map::default();
@@ -125,7 +129,7 @@ impl Document {
         rest
     }
 
-    /// This file with the users of `new`; `None` where one of the two has none.
+    /// Returns a copy with the internal users of `new`, or `None` if either document has no user list.
     pub fn with_users_of(&self, new: &Self) -> Option<Self> {
         const USERS: &str = "authInternalUsers";
         let mut settings = self.settings.clone();
@@ -134,8 +138,9 @@ impl Document {
         Some(Self { heading: new.heading, settings })
     }
 
-    /// This file, but with the settings of `old` wherever MediaMTX would close connections for a change, and the names of those.
-    /// Paths that come or go close only what has their name, which is for `is_live`.
+    /// Returns a copy that keeps the values from `old` wherever a change would make MediaMTX close connections,
+    /// together with the names of those deferred settings. Adding or removing a path closes only the stream of that
+    /// name, so it is deferred only if `is_live` returns true for the name.
     pub fn sparing(&self, old: &Self, is_live: impl Fn(&str) -> bool) -> (Self, Vec<String>) {
         let mut spared = self.clone();
         let mut kept = Vec::new();
@@ -148,9 +153,11 @@ impl Document {
                 closing(before.map(path), after.map(path)).next().is_some() && (stays || is_of_many || is_live(path))
             };
             let within: Vec<&str> = match key {
-                // New users are taken, and who is connected stays. None at all would be MediaMTX's own: anybody.
+                // Changing the users does not disconnect clients. Removing the list is deferred, because MediaMTX's
+                // default allows everyone.
                 "authInternalUsers" if self.settings.get(key).is_some() => continue,
-                // Until it is narrower, anybody may name any address as their own. It cuts HLS sessions, once.
+                // Apply this immediately, although it closes HLS sessions once. Until then, any client can forge its
+                // address.
                 "hlsTrustedProxies"
                     if self.settings.get(key).is_some() && format!("{:?}", old.settings.get(key)).contains("::/0") =>
                 {
@@ -193,7 +200,7 @@ fn merge(rendered: &mut Map, own: &Map, inside: &str, told: &mut Vec<String>) {
             (Some(there), value) if there == value => {}
             (Some(Yaml::Map(_)), Yaml::Null) => {}
             (Some(_), Yaml::Text(value)) if name == "readTimeout" && value == STOCK_TIMEOUT => {
-                told.push(format!("{name} is left as the fleet has it: some cameras send one picture in 20 s"));
+                told.push(format!("{name} is not overridden: some cameras send only one frame every 20 s"));
             }
             (None | Some(Yaml::Map(_)), Yaml::Map(value)) => {
                 let mut section = rendered.map(key).clone();
@@ -201,7 +208,7 @@ fn merge(rendered: &mut Map, own: &Map, inside: &str, told: &mut Vec<String>) {
                 rendered.set(key, Yaml::Map(section));
             }
             (there, _) => match reason(&name, there.is_some_and(|there| says_something(key, there))) {
-                Some(why) => told.push(format!("{name} is left as the fleet has it: {why}")),
+                Some(why) => told.push(format!("{name} is not overridden: {why}")),
                 None => rendered.set(key, value.clone()),
             },
         }
@@ -211,17 +218,18 @@ fn merge(rendered: &mut Map, own: &Map, inside: &str, told: &mut Vec<String>) {
 fn says_something(key: &str, value: &Yaml) -> bool {
     match value {
         Yaml::Text(text) => !text.is_empty() && text != "no",
-        // No origin is a choice, and no further host is none.
+        // An empty list of origins is a deliberate choice. Any other empty list is only a default.
         Yaml::List(list) => !list.is_empty() || key.ends_with("AllowOrigins"),
         _ => true,
     }
 }
 
-/// Why this stays. `is_rendered`: the fleet says something of it.
+/// Returns the reason why a setting cannot be overridden, if there is one. `is_rendered` means that the fleet has set a
+/// value for it.
 fn reason(name: &str, is_rendered: bool) -> Option<&'static str> {
-    // The path through which a distribution node gets every stream.
+    // This is the wildcard path through which a distribution node pulls every stream.
     if is_rendered && name.starts_with("paths.") && name.ends_with(".source") {
-        return Some("streams come through the agent");
+        return Some("streams must be pulled through the agent");
     }
     let is = |pattern: &str| match (pattern.strip_suffix('*'), pattern.strip_prefix('*')) {
         (Some(start), _) => name.starts_with(start),
@@ -231,17 +239,17 @@ fn reason(name: &str, is_rendered: bool) -> Option<&'static str> {
     let by_key = is_rendered && BY_KEY.iter().any(|end| name.ends_with(end));
     let always = OF_THE_FLEET.iter().find(|(pattern, _)| is(pattern)).map(|(_, why)| *why);
     let section =
-        if name.ends_with("AllowOrigins") { "access.origins sets it" } else { "[mediamtx] in agent.toml sets it" };
+        if name.ends_with("AllowOrigins") { "set access.origins instead" } else { "use [mediamtx] in agent.toml instead" };
     always.or(by_key.then_some(section))
 }
 
-/// Keys whose values differ.
+/// Returns the keys whose values differ.
 fn changed<'a>(old: &'a Map, new: &'a Map) -> impl Iterator<Item = &'a str> {
     let gone = old.entries().filter(|(key, _)| new.get(key).is_none());
     new.entries().filter(|(key, value)| old.get(key) != Some(value)).chain(gone).map(|(key, _)| key)
 }
 
-/// Those of a path for which it is closed.
+/// Returns the changed settings that make MediaMTX close a path.
 fn closing<'a>(old: &'a Map, new: &'a Map) -> impl Iterator<Item = &'a str> {
     let in_place = |key: &str| match key.strip_prefix("rpiCamera") {
         Some(key) => OF_RPI_CAMERA.contains(&key),
@@ -298,12 +306,12 @@ mod tests {
         let told = file.merge(&document(own));
         assert!(file.has_settings_of(&before), "{file}");
         assert_eq!(told.len(), 9, "{told:?}");
-        assert_eq!(told[0], "apiAddress is left as the fleet has it: mediamtx.api in agent.toml sets it");
+        assert_eq!(told[0], "apiAddress is not overridden: set mediamtx.api in agent.toml instead");
 
         let told = file.merge(&document(
             "paths:\n  lobby: {source: \"rtsp://a/b\", recordPath: /srv/%path, recordFormat: mpegts}\n",
         ));
-        assert_eq!(told.len(), 2, "a single path, too: {told:?}");
+        assert_eq!(told.len(), 2, "settings of a single path are reserved too: {told:?}");
         assert!(
             file.to_string().contains("  lobby:\n    source: \"rtsp://a/b\"\n") && !file.to_string().contains("/srv"),
             "{file}"
@@ -312,7 +320,7 @@ mod tests {
         let resolver = "127.0.0.1:8700".parse().unwrap();
         let mut file = DistributionServer::new(Credential::new("fleet", "a"), "d", resolver).document().unwrap();
         let told = file.merge(&document("paths:\n  \"~^(.+)$\": {source: publisher, sourceOnDemandCloseAfter: 1m}\n"));
-        assert_eq!(told, ["paths.~^(.+)$.source is left as the fleet has it: streams come through the agent"]);
+        assert_eq!(told, ["paths.~^(.+)$.source is not overridden: streams must be pulled through the agent"]);
         assert!(file.to_string().contains("sourceOnDemandCloseAfter: \"1m\""), "{file}");
     }
 
@@ -352,7 +360,7 @@ mod tests {
             let mut new = old.clone();
             new.merge(&document(own));
             let (spared, kept) = new.sparing(&old, |path| path == "live");
-            assert!(spared.sparing(&old, |path| path == "live").1.is_empty(), "what is left cuts nobody");
+            assert!(spared.sparing(&old, |path| path == "live").1.is_empty(), "the remaining changes should disconnect no client");
             assert_eq!(kept.is_empty(), spared.has_settings_of(&new));
             kept
         };
@@ -374,9 +382,9 @@ mod tests {
         let spared = by_server.sparing(&users, |_| true).0.to_string();
         assert!(
             spared.contains("user: \"any\"") && !spared.contains("http"),
-            "without users it would let in anybody: {spared}"
+            "without users, MediaMTX would allow everyone: {spared}"
         );
-        // What waits does not keep the rest.
+        // Deferred changes do not block the others.
         let mut both = users.clone();
         both.merge(&document("hls: yes\npathDefaults: {runOnReady: x, recordDeleteAfter: 30d}\n"));
         let (spared, kept) = both.sparing(&old, |_| true);
@@ -398,12 +406,12 @@ mod tests {
         let settings = r#"{"source":"rtsp://u:p%40@10.0.0.9/a","mark":"mtxfleet camera 1f"}"#;
         file.add_paths([("site/gate", settings), ("all_others", "{}")].map(|(a, b)| (a.to_owned(), b.to_owned())))
             .unwrap();
-        assert_eq!(file.paths().collect::<Vec<_>>(), ["all_others", "site/gate"], "the operator's own stays");
+        assert_eq!(file.paths().collect::<Vec<_>>(), ["all_others", "site/gate"], "the operator's path should be kept");
         assert!(file.to_string().contains("  \"site/gate\":\n    source: \"rtsp://u:p%40@10.0.0.9/a\""), "{file}");
         let read = document(&file.to_string());
         let mut rest = read.without_marked("mark", "mtxfleet camera ");
         assert!(rest.has_settings_of(&before));
         rest.add_paths(read.marked("mark", "mtxfleet camera ")).unwrap();
-        assert!(rest.has_settings_of(&file), "it can be taken over as it is: {rest}");
+        assert!(rest.has_settings_of(&file), "extracted paths should round-trip: {rest}");
     }
 }

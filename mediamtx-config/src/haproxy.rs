@@ -1,16 +1,19 @@
-//! `haproxy.cfg`: one balancer for the ingestion nodes, the distribution nodes, or both.
+//! Renders `haproxy.cfg` for one balancer, which serves the ingestion nodes, the distribution nodes, or both.
 //!
-//! | frontend | mode | rule |
+//! | Frontend | Mode | Balancing |
 //! |---|---|---|
 //! | ingestion RTSP | tcp | `leastconn` |
-//! | RTMP, of either | tcp | `leastconn`: its handshake names no stream |
-//! | distribution RTSP | tcp | by stream: the whole path of the first request, without its query, with bounded load |
-//! | distribution HLS, WHEP | http | by the same key, with one more node for each 50 who came within an hour; a session's address and a cookie hold its viewer where it lives; `/mtxfleet/leaving` goes to that node's agent; a stream's address shows `players/mtxfleet.js` |
-//! | agents | http | one after the other: what workers ask |
+//! | RTMP, both roles | tcp | `leastconn`, because the RTMP handshake does not name the stream |
+//! | distribution RTSP | tcp | consistent hash of the stream name, with bounded load |
+//! | distribution HLS and WHEP | http | the same hash, with one more node for every 50 viewers per hour |
+//! | agents, for workers | http | round robin |
 //!
-//! Every server has a health check, since an agent that falls silent changes nothing, and an agent check beside it,
-//! on which the agent says `drain` and `ready`. There is no `on-marked-down`: no check may cut a live session.
-//! Written for HAProxy 2.6 and later (its Configuration Manual, sections 4 and 5).
+//! An HLS or WHEP session is pinned to its node by its URL and a cookie. `/mtxfleet/leaving` is routed to that node's
+//! agent, and a stream's URL serves the player `players/mtxfleet.js`.
+//!
+//! Every server has an agent check, on which the agent reports `drain` or `ready`. It also has a health check, because
+//! HAProxy ignores an agent that stops responding. `on-marked-down` is not used, so no check ever closes a live
+//! session. The output targets HAProxy 2.6 and later (Configuration Manual, sections 4 and 5).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -24,20 +27,22 @@ mod server;
 use server::Kind;
 pub use server::LiveServer;
 
-/// The second line of each rendered `agent-send`, after the poller's name (for a server that was added while HAProxy ran the last
-/// words of the only line): its servers have this weight, of which the agent's
-/// percentage is taken. HAProxy's own default is 1, and a share of that, in whole numbers, is 0: out of service.
+/// Tells the agent that this balancer's servers have weight 100, so it may respond with a percentage. With HAProxy's
+/// default weight of 1, any percentage would round down to 0 and take the server out of service. This text is the
+/// second line of `agent-send`, or the end of its only line for a server added at runtime.
 pub const HAS_WEIGHTS: &str = "weight 100";
 
-/// What HAProxy takes in a name, beside letters and digits.
+/// The characters other than letters and digits that HAProxy allows in names.
 const IN_NAMES: &str = "._-:";
 
-/// Containers may have a limit of a billion open files, for which HAProxy 2.6 would reserve memory. Newer ones bound it so, too.
+/// Caps the file descriptor limit. Containers may allow a billion, for which HAProxy 2.6 would reserve memory. Newer
+/// versions apply this cap themselves.
 const MAX_FILES: u32 = 1 << 20;
 
-/// A server that cannot be connected to in time is left for another; an RTSP connection on which nothing passes for an hour is closed.
+/// The `defaults` section. Failed connections are retried on another server, and an RTSP connection is closed after an
+/// hour without traffic.
 const DEFAULTS: &str =
-    "    # A server that died since its last check refuses: the connection goes to another after a second.
+    "    # If a server has died since its last check, retry on another server after one second.
     option redispatch 1
     retries 3
     timeout connect 2s
@@ -48,79 +53,85 @@ const DEFAULTS: &str =
     timeout server-fin 10s
     timeout http-request 10s
     timeout http-keep-alive 30s
-    # A published or read stream: both ends talk, one of them rarely.
+    # Applies to established streams, where one direction is almost idle.
     timeout tunnel 3600s
 ";
 
-/// Settings of one balancer; [`Haproxy::new`] fills in all that has a default.
+/// The settings of one balancer. [`Haproxy::new`] fills in the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Haproxy {
-    /// Name of this balancer, the first part of what `agent-send` says; different for each balancer.
+    /// The balancer's name, which is the first part of `agent-send`. It must be unique among balancers.
     pub name: String,
-    /// Unix socket for `show stat` and `set server` (none).
+    /// The Unix socket for `show stat` and `set server`. Default: none.
     pub stats_socket: Option<String>,
-    /// What `show info` gives as its description (none): which settings it runs with.
+    /// The description shown by `show info`, which identifies the running configuration. Default: none.
     pub description: Option<String>,
-    /// File with the state of servers at the start, as `show servers state` gives it (none): without it each counts as up until
-    /// its first check, also one that is drained.
+    /// A file with the initial server states, in the format of `show servers state`. Without it, even a drained server
+    /// counts as up until its first check. Default: none.
     pub state_file: Option<String>,
-    /// It is a release that places a server by a hash of its id (false): 3.0 before 3.0.13, 3.1 before 3.1.10, 3.2 before 3.2.7.
+    /// Whether this HAProxy version hashes a server's ID to place it on the hash ring. That applies to 3.0 before
+    /// 3.0.13, 3.1 before 3.1.10, and 3.2 before 3.2.7. Default: false.
     pub hashes_ids: bool,
-    /// Connections at once (as many as the limit on open files allows, each taking two, and half a million at most; HAProxy does
-    /// not start where this asks for more than the limit).
+    /// The maximum number of connections. Each uses two file descriptors, and HAProxy does not start if that exceeds
+    /// its limit. By default, it is derived from that limit, up to half a million.
     pub max_connections: Option<u32>,
-    /// Time between two agent checks (500 ms): a drain is out of the balancer after at most this.
+    /// The interval between agent checks, which is also the longest time for a drain to reach the balancer. Default:
+    /// 500 ms.
     pub agent_interval: Duration,
-    /// Time between two health checks (1 s); two that fail take a server out. Of RTSP and RTMP, while nothing fails, ten times as much.
+    /// The interval between health checks. Two failures take a server out of service. Healthy RTSP and RTMP servers are
+    /// checked ten times less often. Default: 1 s.
     pub check_interval: Duration,
-    /// Send the PROXY protocol, version 2, to RTSP and RTMP servers (false); they need `trusted_proxies`, and members then
-    /// still connect without it.
+    /// Whether to send PROXY protocol version 2 headers to RTSP and RTMP servers. The servers must list the balancer in
+    /// `trusted_proxies`. Other nodes still connect without the header. Default: false.
     pub send_proxy: bool,
-    /// Clients come through TLS, which ends here (none).
+    /// TLS termination for clients. Default: none.
     pub tls: Option<Tls>,
-    /// Another program serves RTSP (false): its backends are there for their agent checks, by which nodes know this balancer.
+    /// Whether another program serves RTSP. The RTSP backends are still rendered, because nodes learn of this balancer
+    /// from their agent checks. Default: false.
     pub rtsp_elsewhere: bool,
     pub ingestion: Option<Frontend>,
     pub distribution: Option<DistributionFrontends>,
-    /// Beside these (none).
+    /// Additional frontends for RTMP. Default: none.
     pub rtmp: RtmpFrontends,
-    /// The agents' HTTP API, for workers that reach nothing but this balancer (none).
+    /// A frontend for the agents' HTTP API, for workers that can reach only the balancer. Default: none.
     pub agents: Option<Frontend>,
 }
 
-/// Where cameras publish by RTMP, and where it is read.
+/// The RTMP frontends for publishing and for reading.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RtmpFrontends {
     pub ingestion: Option<Frontend>,
     pub distribution: Option<Frontend>,
 }
 
-/// HLS, WHEP and the agents are then served by it alone, at their own addresses. Apple's players want that for low latency.
+/// TLS settings. With them, the HLS, WHEP and agent frontends accept only TLS. Apple's players require TLS for
+/// low-latency HLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tls {
-    /// A PEM file with the certificate, those that vouch for it, and the key. HAProxy reads it when it starts or is reloaded.
+    /// A PEM file with the certificate chain and the key. HAProxy reads it at startup and on reload.
     pub certificate: String,
-    /// Where cameras publish by RTSPS, beside RTSP (none).
+    /// An additional address at which cameras publish over RTSPS. Default: none.
     pub ingestion: Option<SocketAddr>,
-    /// Where RTSPS is read, beside RTSP (none).
+    /// An additional address at which clients read over RTSPS. Default: none.
     pub distribution: Option<SocketAddr>,
 }
 
-/// One address that clients connect to, and the servers behind it.
+/// An address that clients connect to, and the servers behind it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frontend {
     pub bind: SocketAddr,
     pub servers: Vec<Server>,
 }
 
-/// RTSP always; HLS and WHEP where they are wanted.
+/// The frontends of the distribution nodes. RTSP is required, and HLS and WHEP are optional.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DistributionFrontends {
     pub rtsp: Frontend,
     pub hls: Option<Frontend>,
     pub whep: Option<Frontend>,
-    /// How far a server may be over the mean before its streams spread, in percent, over 100 (150). With few
-    /// connections per server a stream spreads early: at 150, three servers hold two connections as one each.
+    /// A server's maximum load as a percentage of the mean, beyond which its streams spill over to other servers. It
+    /// must exceed 100. Streams spill early at low load: with the default of 150 and three servers, two connections
+    /// land on different servers.
     pub balance_factor: u32,
 }
 
@@ -129,12 +140,12 @@ impl DistributionFrontends {
         Self { rtsp, hls: None, whep: None, balance_factor: 150 }
     }
 
-    /// Where browsers see streams.
+    /// Returns the address at which browsers open a stream's page.
     fn page(&self) -> Option<SocketAddr> {
         Some(self.hls.as_ref().or(self.whep.as_ref())?.bind)
     }
 
-    /// The agents beside the servers of players, where HAProxy asks them.
+    /// Returns the agent-check addresses of the HLS or WHEP servers, as a server list.
     fn agents(&self) -> Option<Vec<Server>> {
         let servers = &self.hls.as_ref().or(self.whep.as_ref())?.servers;
         Some(servers.iter().map(|server| Server::new(&server.name, server.agent, server.agent)).collect())
@@ -143,15 +154,15 @@ impl DistributionFrontends {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
-    /// The node's id.
+    /// The node's ID.
     pub name: String,
-    /// `host:port`.
+    /// The server's `host:port`.
     pub address: String,
-    /// Where the node's agent answers agent checks.
+    /// The address of the node's agent-check port.
     pub agent: SocketAddr,
-    /// It speaks TLS only, and so does HAProxy with it, whatever its clients do (false).
+    /// Whether HAProxy must connect to the server with TLS, regardless of what clients use. Default: false.
     pub tls: bool,
-    /// A PEM file that holds the certificate which it must show then (none: it is known by its address).
+    /// A PEM file with the certificate that the server must present. By default, the certificate is not verified.
     pub trusted: Option<String>,
 }
 
@@ -182,13 +193,13 @@ impl Haproxy {
         }
     }
 
-    /// The text of `haproxy.cfg`.
+    /// Returns the text of `haproxy.cfg`.
     ///
     /// # Errors
-    /// [`InvalidSetting`] for the first setting that HAProxy would refuse or read as something else.
+    /// Returns [`InvalidSetting`] for the first setting that HAProxy would reject or misinterpret.
     pub fn render(&self) -> Result<String, InvalidSetting> {
         self.check()?;
-        let mut out = String::from("# Balancer of mtxfleet, for HAProxy 2.6. Rendered: edit its settings instead.\n");
+        let mut out = String::from("# Balancer of mtxfleet, for HAProxy 2.6. Generated file, do not edit.\n");
         self.render_head(&mut out);
         if let Some(ingestion) = &self.ingestion {
             backend::ingestion(self, ingestion, &mut out);
@@ -204,7 +215,7 @@ impl Haproxy {
         Ok(out)
     }
 
-    /// Those that are there: the name of each one's setting, and of its backend.
+    /// Returns the configured frontends, each with its setting name and backend name.
     fn frontends(&self) -> impl Iterator<Item = (&'static str, &'static str, Kind, &Frontend)> {
         let distribution = self.distribution.as_ref();
         let all = [
@@ -222,7 +233,7 @@ impl Haproxy {
     fn render_head(&self, out: &mut String) {
         out.push_str("global\n");
         out.push_str("    log stdout format raw local0 notice\n");
-        // Else the first agent checks are spread over the longest time between two checks of a server.
+        // Without this, HAProxy spreads the first agent checks over the longest check interval.
         out.push_str(&format!("    max-spread-checks {}\n", self.agent_interval.as_millis()));
         match self.max_connections {
             Some(connections) => out.push_str(&format!("    maxconn {connections}\n")),
@@ -255,12 +266,12 @@ impl Haproxy {
             word.as_deref().map_or(Ok(()), |word| setting::word(name, word))?;
         }
         if self.max_connections == Some(0) {
-            return invalid("max_connections", "give at least 1");
+            return invalid("max_connections", "must be at least 1");
         }
         setting::positive("agent_interval", self.agent_interval)?;
         setting::positive("check_interval", self.check_interval)?;
         if self.distribution.as_ref().is_some_and(|frontends| !(101..=10_000).contains(&frontends.balance_factor)) {
-            return invalid("distribution.balance_factor", "give 101 to 10000 percent, such as 150");
+            return invalid("distribution.balance_factor", "must be from 101 to 10000 percent, such as 150");
         }
         let mut listeners = Vec::new();
         for (name, .., frontend) in self.frontends() {
@@ -268,7 +279,7 @@ impl Haproxy {
             listeners.push((name, frontend.bind));
         }
         if listeners.is_empty() {
-            return invalid("ingestion, distribution", "give at least one of them, or there is nothing to balance");
+            return invalid("ingestion, distribution", "set at least one of them, or there is nothing to balance");
         }
         if let Some(tls) = &self.tls {
             setting::word("tls.certificate", &tls.certificate)?;
@@ -279,7 +290,7 @@ impl Haproxy {
             for (name, address, is_served) in beside {
                 match address {
                     Some(_) if !is_served => {
-                        return invalid(name, "stands beside plain RTSP; say where that is served, too");
+                        return invalid(name, "requires the plain RTSP frontend of the same role, so set that address too");
                     }
                     address => listeners.extend(address.map(|address| (name, address))),
                 }
@@ -295,7 +306,7 @@ impl Haproxy {
             setting::word(&format!("{at}.address"), &server.address)?;
             server.trusted.iter().try_for_each(|file| setting::word(&format!("{at}.trusted"), file))?;
             if servers[..index].iter().any(|other| other.name == server.name) {
-                return invalid(&at, format!("{} is there twice; give each server once", server.name));
+                return invalid(&at, format!("{} is listed twice; list each server once", server.name));
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! `mediamtx.yml` of an ingestion node: cameras publish here, distribution nodes pull from here.
+//! Renders `mediamtx.yml` for an ingestion node. Cameras publish to it, and distribution nodes pull from it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -9,35 +9,36 @@ use crate::document::Document;
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
 
-const HEADING: &str = "# Ingestion node of mtxfleet, for MediaMTX 1.20. Rendered: edit its settings instead.\n";
+const HEADING: &str = "# Ingestion node of mtxfleet, for MediaMTX 1.20. Generated file, do not edit.\n";
 
-/// A camera that sends nothing for so long is gone: some send one picture in 20 s, and no reports in between.
+/// A camera that sends nothing for this long is considered gone. Some cameras send one frame every 20 s and no RTCP
+/// reports in between.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// A recording is written, and so readable, this late.
+/// The duration of one fMP4 part, which is the delay before recorded data becomes readable.
 const PART: Duration = Duration::from_millis(200);
 
-/// Length of one file. Files go as a whole, once they *began* before [`Recording::delete_after`]; so what is sure to be there is so much
-/// less than that.
+/// The duration of one segment file. MediaMTX deletes a whole file once its *start* is older than
+/// [`Recording::delete_after`], so the guaranteed retention is shorter by this amount.
 const SEGMENT: Duration = Duration::from_secs(30);
 
-/// Settings of an ingestion node; [`IngestionServer::new`] fills in all that has a default.
+/// The settings of an ingestion node. [`IngestionServer::new`] fills in the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IngestionServer {
     pub common: Common,
-    /// The rolling recording that closes the gap after a crash (on).
+    /// The rolling recording from which workers recover frames after a crash. Default: on.
     pub recording: Option<Recording>,
 }
 
-/// A ring on disk: what is older than `delete_after` goes.
+/// A rolling recording on disk. Files older than `delete_after` are deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recording {
-    /// Folder that holds one folder per path (/var/lib/mtxfleet/recordings).
+    /// The directory that contains one subdirectory per path. Default: /var/lib/mtxfleet/recordings.
     pub dir: String,
-    /// Where it can be asked for; loopback (127.0.0.1:9996).
+    /// The playback server's address, which must be on loopback. Default: 127.0.0.1:9996.
     pub playback: SocketAddr,
-    /// Age at which a file goes (5 min); at least twice the 30 s of one file. MediaMTX looks every `delete_after` / 2, so up to
-    /// half as much again lies on the disk.
+    /// The age at which a file is deleted, at least twice the 30 s segment duration. MediaMTX cleans up every
+    /// `delete_after` / 2, so the disk may hold up to 50 % more. Default: 5 minutes.
     pub delete_after: Duration,
 }
 
@@ -52,25 +53,26 @@ impl Default for Recording {
 }
 
 impl IngestionServer {
-    /// `fleet` is the credential that every member uses between nodes.
+    /// Creates settings with defaults. `fleet` is the credential that nodes use with each other.
     pub fn new(fleet: impl Into<FleetWide>) -> Self {
-        // Workers read here for some seconds, too, while a camera changes its node.
+        // Allow reading, because workers read directly from an ingestion node for a few seconds while a camera moves.
         let auth = Auth::anyone([Action::Publish, Action::Read]);
         Self { common: Common::new(fleet.into(), auth), recording: Some(Recording::default()) }
     }
 
-    /// The text of `mediamtx.yml`.
+    /// Returns the text of `mediamtx.yml`.
     ///
     /// # Errors
-    /// [`InvalidSetting`] for the first setting that MediaMTX would refuse or that would open an inner port.
+    /// Returns [`InvalidSetting`] for the first setting that MediaMTX would reject or that would expose an internal
+    /// port.
     pub fn render(&self) -> Result<String, InvalidSetting> {
         Ok(self.document()?.to_string())
     }
 
-    /// The same, to be merged with settings of the operator's own.
+    /// Returns the configuration as a document, into which the operator's settings can be merged.
     ///
     /// # Errors
-    /// As [`Self::render`].
+    /// The same as for [`Self::render`].
     pub fn document(&self) -> Result<Document, InvalidSetting> {
         self.check()?;
         let playback = self.recording.as_ref().map(|recording| recording.playback);
@@ -81,8 +83,8 @@ impl IngestionServer {
         defaults
             .put("source", "publisher")
             .put("overridePublisher", true)
-            // Not the cameras' clocks instead of this machine's: a camera that sends no RTCP sender report would deliver nothing at
-            // all, and one with a wrong clock would shift its recording.
+            // Use this machine's clock, not the camera's. Otherwise a camera without RTCP sender reports would deliver
+            // nothing, and one with a wrong clock would shift its recording.
             .put("useAbsoluteTimestamp", false)
             .put("record", self.recording.is_some());
         if let Some(recording) = &self.recording {
@@ -107,10 +109,10 @@ impl IngestionServer {
             listeners.push(("recording.playback", recording.playback));
             setting::positive("recording.delete_after", recording.delete_after)?;
             if recording.delete_after < 2 * SEGMENT {
-                return invalid("recording.delete_after", format!("must be at least twice the {SEGMENT:?} of a file"));
+                return invalid("recording.delete_after", format!("must be at least twice the segment duration of {SEGMENT:?}"));
             }
             if recording.dir.is_empty() || recording.dir.contains('%') {
-                return invalid("recording.dir", "give a folder, without %");
+                return invalid("recording.dir", "must be a directory path that does not contain %");
             }
         }
         protocols.check(&listeners)

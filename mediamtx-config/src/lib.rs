@@ -1,7 +1,7 @@
-//! Typed settings rendered to `mediamtx.yml` and `haproxy.cfg`.
+//! Renders `mediamtx.yml` and `haproxy.cfg` from typed settings. The agent and the balancer use it to generate their
+//! configuration files.
 //!
-//! Pure: settings in, text out. What the settings say is checked before anything is rendered, so a text that comes
-//! out is one that the real program accepts.
+//! This crate does no I/O. Settings are validated before rendering, so the real programs accept the output.
 //!
 //! ```
 //! use mediamtx_config::{Credential, DistributionServer, IngestionServer};
@@ -13,8 +13,8 @@
 //! # assert!(ingestion.contains("all_others:") && distribution.contains("pull=dist-1"));
 //! ```
 //!
-//! Everything a server does not need is off: MediaMTX's own defaults open RTMP, HLS, WebRTC, SRT and MoQ on every
-//! interface.
+//! Protocols that a server does not need are disabled explicitly, because MediaMTX enables RTMP, HLS, WebRTC, SRT and
+//! MoQ on every interface by default.
 
 pub mod auth;
 pub mod common;

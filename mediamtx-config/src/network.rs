@@ -1,11 +1,11 @@
-//! Networks that clients come from, as MediaMTX writes them: `10.1.0.0/16`, or one address.
+//! IP networks for access rules, in MediaMTX's notation: either CIDR, such as `10.1.0.0/16`, or a single address.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnet::IpNet;
 
-/// All addresses that begin with the same bits. An IPv4 address inside of IPv6 (`::ffff:10.0.0.1`) is the IPv4 one.
+/// An IP network. An IPv4-mapped IPv6 address such as `::ffff:10.0.0.1` is treated as its IPv4 address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Network(IpNet);
 
@@ -14,7 +14,7 @@ impl Network {
         self.0.contains(&address.to_canonical())
     }
 
-    /// This network but for the addresses in `hole`, as few networks as that takes.
+    /// Returns the smallest set of networks that covers this network except for `hole`.
     pub fn without(&self, hole: &Self) -> Vec<Self> {
         if hole.0.contains(&self.0) {
             return Vec::new();
@@ -40,12 +40,12 @@ impl FromStr for Network {
         let network = || match text.split_once('/') {
             None => text.parse::<IpAddr>().ok().map(Self::from),
             Some((address, prefix)) => {
-                // A prefix is of the address as it is written.
+                // Reject IPv4-mapped addresses here, because their prefix length would refer to the IPv6 form.
                 let address = address.parse().ok().filter(|address: &IpAddr| *address == address.to_canonical())?;
                 Some(Self(IpNet::new(address, prefix.parse().ok()?).ok()?.trunc()))
             }
         };
-        network().ok_or_else(|| format!("{text:?} is no network; write for example \"10.1.0.0/16\", or one address"))
+        network().ok_or_else(|| format!("{text:?} is not a valid network; use CIDR notation such as \"10.1.0.0/16\", or a single address"))
     }
 }
 

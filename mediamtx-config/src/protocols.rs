@@ -1,18 +1,19 @@
-//! Protocols by which cameras publish and viewers read on nodes of either role, beside RTSP.
+//! The optional protocols for publishing and reading, other than RTSP, that nodes of both roles can offer.
 
 use std::net::SocketAddr;
 
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
 
-/// Each is off unless it has an address.
+/// Each protocol is disabled unless it has an address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Protocols {
-    /// TCP (port 1935 by custom).
+    /// The TCP address for RTMP, usually on port 1935.
     pub rtmp: Option<SocketAddr>,
-    /// UDP (8890).
+    /// The UDP address for SRT, usually on port 8890.
     pub srt: Option<SocketAddr>,
-    /// Its web page on TCP and WebTransport on UDP (8892); plain QUIC is at the next port.
+    /// The address for MoQ, usually on port 8892. It serves the web page on TCP and WebTransport on UDP. Plain QUIC
+    /// uses the next port.
     pub moq: Option<SocketAddr>,
 }
 
@@ -34,10 +35,10 @@ impl Protocols {
         }
     }
 
-    /// Where these protocols listen on TCP must be free; `others` do, too.
+    /// Checks that the TCP addresses of these protocols and of `others` are all distinct.
     pub(crate) fn check(&self, others: &[(&str, SocketAddr)]) -> Result<(), InvalidSetting> {
         if self.moq.is_some_and(|address| address.port() == u16::MAX) {
-            return invalid("protocols.moq", "takes the next port, too; give 65534 at most");
+            return invalid("protocols.moq", "also uses the next port, so it must be at most 65534");
         }
         let ours = [("protocols.rtmp", self.rtmp), ("protocols.moq", self.moq)];
         let ours = ours.into_iter().filter_map(|(name, address)| Some((name, address?)));

@@ -1,12 +1,11 @@
-//! The subset of YAML that is written, small enough to be read back by a hundred lines:
+//! A minimal YAML tree and writer for `mediamtx.yml`. The output uses only this subset of YAML:
 //!
-//! - block mappings and block sequences, two blanks per level; empty ones as `{}` and `[]`;
-//! - keys bare when they are `[A-Za-z0-9_]+`, else in double quotes;
-//! - scalars exactly as in JSON: `true`, `false`, whole numbers, and strings **always** in double quotes, so that
-//!   `"no"` is a text and never a truth value;
-//! - comments on lines of their own. No anchors, tags, flow mappings, block scalars or several documents.
+//! - Block mappings and sequences, indented by two spaces. Empty ones are written as `{}` and `[]`.
+//! - Keys are bare if they match `[A-Za-z0-9_]+`, and double-quoted otherwise.
+//! - Scalars are written as in JSON. Strings are **always** quoted, so `"no"` is never read as a boolean.
+//! - Comments are on their own lines.
 //!
-//! What an operator wrote is [`read`] whole, and becomes the same.
+//! Files written by operators may use more of YAML. [`read`] parses them into the same tree.
 
 mod read;
 
@@ -16,18 +15,18 @@ pub(crate) use read::parse;
 pub(crate) enum Yaml {
     Null,
     Bool(bool),
-    /// As it was written.
+    /// A number in its original spelling.
     Number(String),
     Text(String),
     List(Vec<Yaml>),
     Map(Map),
 }
 
-/// Entries in the order in which they were put in; comments stand before an entry.
+/// A mapping that preserves insertion order. Each entry may have a comment, which is written above it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Map(Vec<(Option<&'static str>, String, Yaml)>);
 
-/// Whatever their order and comments.
+/// Compares keys and values, ignoring order and comments.
 impl PartialEq for Map {
     fn eq(&self, other: &Self) -> bool {
         self.0.len() == other.0.len() && self.0.iter().all(|(_, key, value)| other.get(key) == Some(value))
@@ -39,7 +38,7 @@ impl Map {
         self.0.iter().find(|(_, name, _)| name == key).map(|(.., value)| value)
     }
 
-    /// The mapping under a key; empty where there is none.
+    /// Returns the mapping under `key`, or an empty one if there is none.
     pub(crate) fn map(&self, key: &str) -> &Self {
         static NONE: Map = Map(Vec::new());
         if let Some(Yaml::Map(map)) = self.get(key) { map } else { &NONE }
@@ -49,7 +48,7 @@ impl Map {
         self.0.iter().map(|(_, key, value)| (key.as_str(), value))
     }
 
-    /// In the place of what is there.
+    /// Sets a key, replacing any existing value.
     pub(crate) fn set(&mut self, key: &str, value: Yaml) {
         match self.0.iter_mut().find(|(_, name, _)| name == key) {
             Some((.., old)) => *old = value,
@@ -57,7 +56,7 @@ impl Map {
         }
     }
 
-    /// As it is elsewhere; `None`: it is not there.
+    /// Sets a key, or removes it if `value` is `None`.
     pub(crate) fn set_or_remove(&mut self, key: &str, value: Option<&Yaml>) {
         match value {
             Some(value) => self.set(key, value.clone()),
@@ -70,7 +69,7 @@ impl Map {
         self
     }
 
-    /// `comment` may have several lines.
+    /// Appends an entry with a comment, which may span several lines.
     pub(crate) fn put_explained(&mut self, comment: &'static str, key: &str, value: impl Into<Yaml>) -> &mut Self {
         self.0.push((Some(comment), key.to_owned(), value.into()));
         self
@@ -80,14 +79,14 @@ impl Map {
         self.lines("")
     }
 
-    /// Each begins with `indent`.
+    /// Renders the entries, with `indent` before each line.
     fn lines(&self, indent: &str) -> String {
         let mut out = String::new();
         for (comment, key, value) in &self.0 {
             out.extend(comment.iter().flat_map(|text| text.lines()).map(|line| format!("{indent}# {line}\n")));
             let is_word = key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
                 && key.starts_with(|c: char| c.is_ascii_alphabetic());
-            // Else MediaMTX would take 01 for 1, and `on` for true.
+            // Quote other keys, because MediaMTX would read `01` as 1 and `on` as true.
             let key = if is_word && matches!(read::plain(key), Yaml::Text(_)) { key } else { &quoted(key) };
             out += &format!("{indent}{key}:{}", value.after_key(indent));
         }
@@ -96,7 +95,7 @@ impl Map {
 }
 
 impl Yaml {
-    /// The rest of a line that begins with `indent`, and those that belong to it.
+    /// Renders the value that follows a key on a line with the given `indent`, including any nested lines.
     fn after_key(&self, indent: &str) -> String {
         let deeper = format!("{indent}  ");
         match self {
@@ -111,7 +110,7 @@ impl Yaml {
         }
     }
 
-    /// After the `-`: a mapping begins on the same line, its later keys stand under the first.
+    /// Renders a sequence item. A mapping starts on the same line as the `-`, with its other keys aligned below.
     fn item(&self, indent: &str) -> String {
         match self {
             Self::Map(_) => format!("{indent}- {}", self.after_key(indent).trim_start()),
@@ -120,7 +119,7 @@ impl Yaml {
     }
 }
 
-/// A JSON string, which is also a YAML double-quoted scalar (YAML 1.2, 7.3.1).
+/// Formats a JSON string, which is also a valid double-quoted YAML scalar (YAML 1.2, section 7.3.1).
 fn quoted(text: &str) -> String {
     let escaped = |c: char| match c {
         '"' | '\\' | '\n' | '\t' => c.escape_default().to_string(),

@@ -1,6 +1,6 @@
-//! The rendered files, byte for byte, as they lie in `tests/golden/`.
+//! Compares the rendered files byte for byte with those in `tests/golden/`.
 //!
-//! After a wanted change: `UPDATE_GOLDEN=1 cargo test -p mediamtx-config --test golden`, then read the difference.
+//! After an intended change, run `UPDATE_GOLDEN=1 cargo test -p mediamtx-config --test golden` and review the diff.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,7 +17,7 @@ fn golden(name: &str, rendered: &str) {
         return;
     }
     let kept = std::fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(rendered, kept, "{name} is rendered otherwise; if that is wanted: UPDATE_GOLDEN=1 (see this file)");
+    assert_eq!(rendered, kept, "{name} differs from its golden file; if the change is intended, rerun with UPDATE_GOLDEN=1");
 }
 
 fn at(text: &str) -> SocketAddr {
@@ -104,7 +104,7 @@ fn a_balancer_for_rtmp_and_workers() {
     assert_eq!(
         live,
         ["ingestion_rtmp", "ingestion_rtmp", "distribution_rtmp", "agents"],
-        "nodes come and go while it runs"
+        "these servers should be manageable at runtime"
     );
 }
 
@@ -123,7 +123,7 @@ fn a_distribution_node_may_have_every_character_of_an_id() {
     assert!(text.contains("?pull=Dist_1.a-b~c\""), "{text}");
 }
 
-/// Each of these is text that the real program would refuse, or a port that it would open to everyone.
+/// Each case is a value that the real program would reject, or that would expose an internal port.
 #[test]
 fn what_cannot_be_rendered_names_the_setting() {
     let ingestion = |change: fn(&mut IngestionServer)| {

@@ -1,68 +1,67 @@
 AWSTemplateFormatVersion: "2010-09-09"
 Description: >-
-  A fleet of MediaMTX servers: ingestion and distribution nodes that size themselves, behind fixed addresses, with Redis and an
-  archive of their recordings.
+  An autoscaling fleet of MediaMTX ingestion and distribution nodes behind fixed addresses, with Redis and a recordings archive.
 
 Parameters:
   Image:
     Type: AWS::EC2::Image::Id
-    Description: What packer/ builds. After a change, `mtxfleet renew` replaces the machines.
+    Description: The AMI built by packer/. After changing it, run `mtxfleet renew` to replace the instances.
   Cameras:
     Type: Number
     Default: 500
     AllowedValues: [100, 200, 500, 1000, 2000]
-    Description: So many at most. There are as many ingestion machines as the cameras of the day need.
+    Description: Maximum number of cameras. Ingestion nodes scale with the actual number.
   Readers:
     Type: Number
     Default: 2000
     AllowedValues: [500, 1000, 2000, 5000, 10000]
-    Description: Viewers and AI workers at a time, at most.
+    Description: Maximum number of concurrent viewers and AI workers.
   CameraNetwork:
     Type: String
-    Description: From where cameras publish, such as 198.51.100.0/24. Each needs a login, too (`mtxfleet user add`).
+    Description: CIDR from which cameras publish, such as 198.51.100.0/24. Cameras also need credentials (`mtxfleet user add`).
     AllowedPattern: ([0-9]{1,3}\.){3}[0-9]{1,3}/[0-9]{1,2}
   ViewerNetwork:
     Type: String
-    Description: From where streams are read.
+    Description: CIDR from which streams may be read.
     AllowedPattern: ([0-9]{1,3}\.){3}[0-9]{1,3}/[0-9]{1,2}
 
   Vpc:
     Type: String
     Default: ""
     AllowedPattern: (vpc-[0-9a-f]+)?
-    Description: A network of yours. Empty, the fleet gets one of its own, and machines in it have public addresses.
+    Description: An existing VPC. If empty, the stack creates one, and its instances get public addresses.
   Subnets:
     Type: CommaDelimitedList
-    # None: Fn::Select wants two.
+    # Placeholders, because Fn::Select needs two values.
     Default: subnet-00000000,subnet-00000000
-    Description: Of that network, for machines and Redis, one in each of two or three zones. They need a way to AWS's services.
+    Description: Subnets of that VPC for instances and Redis, one in each of two or three zones. They must reach AWS services.
   BalancerSubnets:
     Type: CommaDelimitedList
     Default: ""
-    Description: Of the same zones, for load balancers that are reached from outside; empty, they are in the machines' subnets.
+    Description: Subnets in the same zones for internet-facing load balancers. If empty, Subnets is used.
   Balancers:
     Type: String
     Default: outside
     AllowedValues: [outside, inside]
-    Description: Whether the load balancers are reached from the Internet, or from the network alone.
+    Description: Whether the load balancers are internet-facing (outside) or internal (inside).
   SecurityGroups:
     Type: CommaDelimitedList
     Default: ""
-    Description: Groups of yours that every machine is to be in, besides the fleet's own.
+    Description: Additional security groups for every instance.
 
   Certificate:
     Type: String
     Default: ""
-    Description: ARN of one in ACM. HLS and WebRTC are then reached by TLS, and RTSP by TLS as well.
+    Description: ARN of an ACM certificate. If set, HLS and WebRTC require TLS, and RTSPS is offered too.
   Domain:
     Type: String
     Default: ""
-    Description: A zone of yours in Route 53, in which live.DOMAIN names the balancer; empty, its own name will do.
+    Description: Optional Route 53 zone in which to create live.DOMAIN for the load balancer.
   Strict:
     Type: String
     Default: "true"
     AllowedValues: ["false", "true"]
-    Description: TLS between the machines, and least rights (cluster.strict). Say false to keep a stack of an earlier release as it is.
+    Description: Use TLS between instances and least privilege (cluster.strict). Set to false to leave an older stack unchanged.
   PermissionsBoundary:
     Type: String
     Default: ""
@@ -74,7 +73,7 @@ Parameters:
   OperatorNetwork:
     Type: String
     Default: ""
-    Description: From where SSH is let in, such as 203.0.113.7/32; empty, from nowhere.
+    Description: CIDR from which SSH is allowed, such as 203.0.113.7/32. If empty, SSH is blocked.
     AllowedPattern: (([0-9]{1,3}\.){3}[0-9]{1,3}/[0-9]{1,2})?
 
   InstanceType:
@@ -84,25 +83,25 @@ Parameters:
     Type: Number
     Default: -1
     MinValue: -1
-    Description: Distribution machines beyond so many are spot machines; -1, none is.
+    Description: Number of on-demand distribution instances. The rest are spot instances. -1 disables spot.
   SpotTypes:
     Type: CommaDelimitedList
     Default: c7i.large,c6i.large,m7i.large
-    Description: Three types that are about as large as InstanceType, for spot machines.
+    Description: Three spot instance types of about the size of InstanceType.
   WarmMachines:
     Type: Number
     Default: 1
-    Description: Distribution machines that are stopped and ready, so that one more serves within seconds. None with spot machines.
+    Description: Stopped distribution instances kept in a warm pool, which start within seconds. Ignored with spot.
   CameraBalancers:
     Type: String
     Default: "yes"
     AllowedValues: ["no", "yes"]
-    Description: A machine for each 100 cameras and one or more to spare, which keep cameras connected while ingestion nodes come and go.
+    Description: Adds balancers that keep cameras connected when nodes change. Uses one instance per 100 cameras, plus spares.
   ReaderBalancers:
     Type: String
     Default: "no"
     AllowedValues: ["no", "yes"]
-    Description: Two machines more, which keep RTSP viewers connected while nodes come and go, and serve HLS and WebRTC.
+    Description: Adds two balancers that keep RTSP viewers connected when nodes change, and serve HLS and WebRTC.
   RedisType:
     Type: String
     Default: cache.t4g.small
@@ -110,20 +109,19 @@ Parameters:
     Type: Number
     Default: 30
     MinValue: 1
-    Description: Days.
+    Description: Days to keep archived recordings.
 
 Rules:
   SubnetsOfVpc:
     RuleCondition: !Not [!Equals [!Ref Vpc, ""]]
     Assertions:
       - Assert: !Not [!Contains [!Ref Subnets, subnet-00000000]]
-        AssertDescription: Name the subnets of your network (Subnets).
+        AssertDescription: Subnets is required if Vpc is set.
 
 Mappings:
-  # 50 cameras and 100 readers a node, and a quarter of the nodes more. A group has one more than that, so that a machine can be
-  # replaced before it goes.
-  # Where each zone has a node, cameras stay in the zone that they come to. Balancers have 100 cameras each when one is gone, and from
-  # six on they are the same number in each of two or three zones.
+  # Max allows 50 cameras or 100 readers per node, plus 25 %. Most, the group's limit, is one higher, so that a replacement can
+  # start first. Once every zone has a node, cameras stay in the zone where they arrive. Balancers are sized for 100 cameras each
+  # with one of them down. From six up, their number divides evenly among two or three zones.
   Ingestion:
     "100": { Max: 4, Most: 5, Min: 1, Balancers: 2, CrossZone: "true" }
     "200": { Max: 7, Most: 8, Min: 1, Balancers: 3, CrossZone: "true" }
@@ -156,7 +154,7 @@ Conditions:
   HasBalancers: !Or [!Condition HasReaderBalancers, !Condition HasCameraBalancers]
 
 Resources:
-  # ------------------------------------------------------------------------------------------------ network
+  # ---- Network
 
   Network:
     Type: AWS::EC2::VPC
@@ -187,7 +185,7 @@ Resources:
       RouteTableId: !Ref Routes
       DestinationCidrBlock: 0.0.0.0/0
       GatewayId: !Ref Gateway
-  # Recordings go to the archive without leaving AWS.
+  # Recordings reach the archive without leaving AWS.
   WayToArchive:
     Type: AWS::EC2::VPCEndpoint
     Condition: HasOwnNetwork
@@ -219,13 +217,13 @@ Resources:
     Type: AWS::EC2::SubnetRouteTableAssociation
     Condition: HasOwnNetwork
     Properties: { SubnetId: !Ref SubnetB, RouteTableId: !Ref Routes }
-  # What is waited for: DependsOn knows no conditions.
+  # Other resources depend on this handle, because DependsOn cannot be conditional.
   NetworkIsThere:
     Type: AWS::CloudFormation::WaitConditionHandle
     Metadata:
       Own: !If [HasOwnNetwork, [!Ref WayOut, !Ref RoutesOfA, !Ref RoutesOfB], []]
 
-  # ------------------------------------------------------------------------------------------------ who reaches what
+  # ---- Security groups
 
   AtBalancer:
     Type: AWS::EC2::SecurityGroup
@@ -266,7 +264,7 @@ Resources:
   BetweenNodesRtsps:
     Type: AWS::EC2::SecurityGroupIngress
     Properties:
-      Description: The same through TLS
+      Description: RTSPS
       GroupId: !Ref AtNodes
       SourceSecurityGroupId: !Ref AtNodes
       IpProtocol: tcp
@@ -290,7 +288,7 @@ Resources:
       IpProtocol: udp
       FromPort: 7946
       ToPort: 7946
-  # They read streams, and report to agents. Redis is not for them: its one user may do everything.
+  # Workers read streams and report to agents. They get no access to Redis, whose only user has all permissions.
   AtWorkers:
     Type: AWS::EC2::SecurityGroup
     Properties:
@@ -314,7 +312,7 @@ Resources:
       IpProtocol: tcp
       FromPort: 8780
       ToPort: 8780
-  # Cameras and readers come by the network load balancer, and are passed on to nodes.
+  # Balancers receive clients from the network load balancer and forward them to nodes.
   AtCameraBalancers:
     Type: AWS::EC2::SecurityGroup
     Condition: HasCameraBalancers
@@ -341,7 +339,7 @@ Resources:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasCameraBalancers
     Properties:
-      Description: The same through TLS
+      Description: RTSPS
       GroupId: !Ref AtNodes
       SourceSecurityGroupId: !Ref AtCameraBalancers
       IpProtocol: tcp
@@ -361,7 +359,7 @@ Resources:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasCameraBalancers
     Properties:
-      Description: Whether a node takes anybody
+      Description: Agent check
       GroupId: !Ref AtNodes
       SourceSecurityGroupId: !Ref AtCameraBalancers
       IpProtocol: tcp
@@ -394,7 +392,7 @@ Resources:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasReaderBalancers
     Properties:
-      Description: Media of WebRTC, which no balancer passes on
+      Description: WebRTC media, which bypasses the balancers
       GroupId: !Ref AtNodes
       CidrIp: !Ref ViewerNetwork
       IpProtocol: udp
@@ -414,7 +412,7 @@ Resources:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasReaderBalancers
     Properties:
-      Description: The same through TLS
+      Description: RTSPS
       GroupId: !Ref AtNodes
       SourceSecurityGroupId: !Ref AtReaderBalancers
       IpProtocol: tcp
@@ -434,7 +432,7 @@ Resources:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasReaderBalancers
     Properties:
-      Description: Whether a node takes anybody
+      Description: Agent check
       GroupId: !Ref AtNodes
       SourceSecurityGroupId: !Ref AtReaderBalancers
       IpProtocol: tcp
@@ -483,7 +481,7 @@ Resources:
       SecurityGroupIngress:
         - { Description: Agents, IpProtocol: tcp, FromPort: 6379, ToPort: 6379, SourceSecurityGroupId: !Ref AtNodes }
 
-  # ------------------------------------------------------------------------------------------------ secrets, Redis, archive
+  # ---- Secrets, Redis and archive
 
   ClusterKey:
     Type: AWS::SecretsManager::Secret
@@ -491,7 +489,7 @@ Resources:
       Description: Seals gossip
       GenerateSecretString:
         PasswordLength: 64
-        # Hexadecimal digits are left.
+        # Leaves only hexadecimal digits.
         ExcludeCharacters: ghijklmnopqrstuvwxyz
         ExcludePunctuation: true
         ExcludeUppercase: true
@@ -511,7 +509,7 @@ Resources:
       Description: Redis
       GenerateSecretString: { PasswordLength: 40, ExcludePunctuation: true }
 
-  # What a machine reads at its first boot; it may read no other secret.
+  # A node reads this at first boot. It has access to no other secret.
   Settings:
     Type: AWS::SecretsManager::Secret
     Properties:
@@ -544,7 +542,7 @@ Resources:
           [distribution]
           max = ${Distribution}
         - Ingestion: !FindInMap [Ingestion, !Ref Cameras, Max]
-          # Players come by `mtxfleet balancer` or not at all.
+          # Players connect only through `mtxfleet balancer`.
           Tls: !If [IsStrict, 'tls = "all"', ""]
           IngestionMin: !FindInMap [Ingestion, !Ref Cameras, Min]
           Distribution: !FindInMap [Distribution, !Ref Readers, Max]
@@ -560,7 +558,7 @@ Resources:
       Description: Of the fleet
       CacheParameterGroupFamily: redis7
       Properties:
-        # With the cloud's own policy a full memory takes leases and checkpoints first.
+        # The default policy would evict leases and checkpoints first when memory is full.
         maxmemory-policy: noeviction
   Redis:
     Type: AWS::ElastiCache::ReplicationGroup
@@ -600,10 +598,10 @@ Resources:
         Rules:
           - Status: Enabled
             ExpirationInDays: !Ref KeepRecordings
-            # Of a machine that died in an upload: no list shows its parts, and they do not expire.
+            # Removes the parts of interrupted uploads, which are not listed and never expire.
             AbortIncompleteMultipartUpload: { DaysAfterInitiation: 1 }
 
-  # ------------------------------------------------------------------------------------------------ what a machine may do
+  # ---- IAM
 
   RightsOfMachines:
     Type: AWS::IAM::ManagedPolicy
@@ -612,7 +610,7 @@ Resources:
       PolicyDocument:
         Version: "2012-10-17"
         Statement:
-          # These know no resources.
+          # These actions cannot be limited to resources.
           - Effect: Allow
             Resource: "*"
             Action:
@@ -633,7 +631,7 @@ Resources:
       PolicyDocument:
         Version: "2012-10-17"
         Statement:
-          # These know no resources.
+          # These actions cannot be limited to resources.
           - Effect: Allow
             Resource: "*"
             Action:
@@ -666,7 +664,7 @@ Resources:
             Resource: !Sub ${Archive.Arn}/*
             Action:
               - s3:GetObject
-  # Of ingestion nodes. Under another name for this or its profile, an update would take the rights from machines that run.
+  # The role of ingestion nodes. Renaming it or its profile would revoke the permissions of running instances.
   Role:
     Type: AWS::IAM::Role
     Properties:
@@ -749,7 +747,7 @@ Resources:
     Properties:
       Roles: [!Ref BalancerRole]
 
-  # ------------------------------------------------------------------------------------------------ load balancer
+  # ---- Network load balancer
 
   AddressA:
     Type: AWS::EC2::EIP
@@ -788,14 +786,14 @@ Resources:
       VpcId: !If [HasOwnNetwork, !Ref Network, !Ref Vpc]
       Protocol: TCP
       Port: 8554
-      # The RTSP port itself: the agent's /readyz fails in a drain, and every connection would be cut.
+      # Check the RTSP port. The agent's /readyz fails during a drain, which would close every connection.
       HealthCheckProtocol: TCP
       HealthCheckIntervalSeconds: 10
       HealthyThresholdCount: 2
       UnhealthyThresholdCount: 2
       TargetGroupAttributes:
         - { Key: load_balancing.cross_zone.enabled, Value: !FindInMap [Ingestion, !Ref Cameras, CrossZone] }
-        # The termination hook opens after this, and then holds the machine for as long as its drain takes.
+        # The termination hook starts after this delay and holds the instance until its drain ends.
         - { Key: deregistration_delay.timeout_seconds, Value: "30" }
         - { Key: target_health_state.unhealthy.connection_termination.enabled, Value: "false" }
   DistributionTargets:
@@ -804,14 +802,14 @@ Resources:
       VpcId: !If [HasOwnNetwork, !Ref Network, !Ref Vpc]
       Protocol: TCP
       Port: !If [HasReaderBalancers, 9554, 8554]
-      # The RTSP port itself: the agent's /readyz fails in a drain, and every connection would be cut.
+      # Check the RTSP port. The agent's /readyz fails during a drain, which would close every connection.
       HealthCheckProtocol: TCP
       HealthCheckIntervalSeconds: 10
       HealthyThresholdCount: 2
       UnhealthyThresholdCount: 2
       TargetGroupAttributes:
         - { Key: load_balancing.cross_zone.enabled, Value: !If [HasReaderBalancers, "false", "true"] }
-        # The termination hook opens after this, and then holds the machine for as long as its drain takes.
+        # The termination hook starts after this delay and holds the instance until its drain ends.
         - { Key: deregistration_delay.timeout_seconds, Value: "30" }
         - { Key: target_health_state.unhealthy.connection_termination.enabled, Value: "false" }
   IngestionListener:
@@ -849,7 +847,7 @@ Resources:
       SslPolicy: ELBSecurityPolicy-TLS13-1-2-2021-06
       DefaultActions: [{ Type: forward, TargetGroupArn: !Ref DistributionTargets }]
 
-  # ------------------------------------------------------------------------------------------------ mtxfleet balancer
+  # ---- mtxfleet balancer
 
   HlsTargets:
     Type: AWS::ElasticLoadBalancingV2::TargetGroup
@@ -861,7 +859,7 @@ Resources:
       HealthCheckIntervalSeconds: 10
       TargetGroupAttributes:
         - { Key: load_balancing.cross_zone.enabled, Value: "false" }
-        # Where [access] goes by addresses, MediaMTX knows an HLS player by its balancer's.
+        # If [access] uses addresses, MediaMTX ties an HLS session to its balancer's address.
         - { Key: stickiness.enabled, Value: "true" }
         - { Key: stickiness.type, Value: source_ip }
   WhepTargets:
@@ -895,7 +893,7 @@ Resources:
       SslPolicy: !If [HasCertificate, ELBSecurityPolicy-TLS13-1-2-2021-06, !Ref AWS::NoValue]
       DefaultActions: [{ Type: forward, TargetGroupArn: !Ref WhepTargets }]
 
-  # A name for whichever agents there are: one that answers tells of all nodes.
+  # A stable name for the agents. Any agent can list all nodes.
   AgentBalancer:
     Type: AWS::ElasticLoadBalancingV2::LoadBalancer
     Condition: HasBalancers
@@ -906,7 +904,7 @@ Resources:
       Subnets: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
       LoadBalancerAttributes:
         - { Key: load_balancing.cross_zone.enabled, Value: "true" }
-  # Ingestion nodes: there is always one.
+  # The targets are ingestion nodes, because at least one always exists.
   AgentTargets:
     Type: AWS::ElasticLoadBalancingV2::TargetGroup
     Condition: HasBalancers
@@ -967,7 +965,7 @@ Resources:
       MinSize: !FindInMap [Ingestion, !Ref Cameras, Balancers]
       MaxSize: !FindInMap [Ingestion, !Ref Cameras, Balancers]
       VPCZoneIdentifier: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
-      # A machine that was launched in another zone's place would be ended when that is back, with its cameras' connections.
+      # Never launch in a substitute zone. Rebalancing would later terminate that instance and disconnect its cameras.
       AvailabilityZoneDistribution: { CapacityDistributionStrategy: balanced-only }
       LaunchTemplate:
         LaunchTemplateId: !Ref CameraBalancerMachine
@@ -1009,7 +1007,7 @@ Resources:
               - path: /etc/mtxfleet-lb/balancer.conf
                 content: |
                   OPTIONS=--name {{ v1.instance_id }}.{{ v1.availability_zone }} --agents http://${AgentBalancer.DNSName}:8780 --distribution-bind 0.0.0.0:9554 --hls-bind 0.0.0.0:9888 --whep-bind 0.0.0.0:9889
-  # One group for both would end a machine of its own choice whenever one zone has more, and a template cannot forbid that.
+  # One group per zone. A shared group would terminate instances to rebalance, and a template cannot disable that.
   ReaderBalancerInA:
     Type: AWS::AutoScaling::AutoScalingGroup
     Condition: HasReaderBalancers
@@ -1041,14 +1039,14 @@ Resources:
       Tags:
         - { Key: Name, Value: !Sub "${AWS::StackName} reader balancer", PropagateAtLaunch: true }
 
-  # ------------------------------------------------------------------------------------------------ machines
+  # ---- Nodes
 
   IngestionMachine:
     Type: AWS::EC2::LaunchTemplate
     Properties:
       LaunchTemplateData:
         ImageId: !Ref Image
-        # Room for some minutes of all cameras.
+        # Enough for several minutes of recordings.
         BlockDeviceMappings:
           - { DeviceName: /dev/xvda, Ebs: { VolumeSize: 40, VolumeType: gp3, Encrypted: true } }
         InstanceType: !Ref InstanceType
@@ -1067,7 +1065,7 @@ Resources:
                 content: GROUP=${Logs}
             bootcmd:
               - |
-                # This runs at every boot, and a node needs no secret. What a machine was set up with before it is one may be old.
+                # Runs at every boot. Until the agent has first started, fetch the settings again, as they may be stale.
                 if [ ! -e /var/lib/mtxfleet/generation ]; then
                     for try in 1 2 3 4 5 6 7 8 9 10; do
                         settings=$(mtxfleet secret ${Settings}) && break
@@ -1081,7 +1079,7 @@ Resources:
     Type: AWS::AutoScaling::AutoScalingGroup
     DependsOn: [NetworkIsThere, IngestionListener]
     Properties:
-      # No DesiredCapacity: an update would set it back. The fleet's orchestrator says how many there are.
+      # DesiredCapacity is omitted, because the orchestrator sets it and a stack update would reset it.
       MinSize: !FindInMap [Ingestion, !Ref Cameras, Min]
       MaxSize: !FindInMap [Ingestion, !Ref Cameras, Most]
       VPCZoneIdentifier: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
@@ -1093,7 +1091,7 @@ Resources:
       TargetGroupARNs:
         - !If [HasCameraBalancers, !Ref AWS::NoValue, !Ref IngestionTargets]
         - !If [HasBalancers, !Ref AgentTargets, !Ref AWS::NoValue]
-      # Declared here: a hook of its own resource would miss the first machines.
+      # Declared inline, because a separate hook resource would miss the first instances.
       LifecycleHookSpecificationList:
         - LifecycleHookName: mtxfleet-launch
           LifecycleTransition: autoscaling:EC2_INSTANCE_LAUNCHING
@@ -1130,7 +1128,7 @@ Resources:
                 content: GROUP=${Logs}
             bootcmd:
               - |
-                # This runs at every boot, and a node needs no secret. What a machine was set up with before it is one may be old.
+                # Runs at every boot. Until the agent has first started, fetch the settings again, as they may be stale.
                 if [ ! -e /var/lib/mtxfleet/generation ]; then
                     for try in 1 2 3 4 5 6 7 8 9 10; do
                         settings=$(mtxfleet secret ${Settings}) && break
@@ -1144,7 +1142,7 @@ Resources:
     Type: AWS::AutoScaling::AutoScalingGroup
     DependsOn: [NetworkIsThere, DistributionListener]
     Properties:
-      # No DesiredCapacity: an update would set it back. The fleet's orchestrator says how many there are.
+      # DesiredCapacity is omitted, because the orchestrator sets it and a stack update would reset it.
       MinSize: "2"
       MaxSize: !FindInMap [Distribution, !Ref Readers, Most]
       VPCZoneIdentifier: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
@@ -1170,9 +1168,9 @@ Resources:
         - !Ref AWS::NoValue
       NewInstancesProtectedFromScaleIn: true
       HealthCheckType: EC2
-      # Its readers come by balancers that ask the nodes themselves, or straight.
+      # Reader balancers discover the nodes themselves. Without them, readers connect directly.
       TargetGroupARNs: !If [HasReaderBalancers, !Ref AWS::NoValue, [!Ref DistributionTargets]]
-      # Declared here: a hook of its own resource would miss the first machines.
+      # Declared inline, because a separate hook resource would miss the first instances.
       LifecycleHookSpecificationList:
         - LifecycleHookName: mtxfleet-launch
           LifecycleTransition: autoscaling:EC2_INSTANCE_LAUNCHING
@@ -1207,26 +1205,26 @@ Resources:
 
 Outputs:
   Publish:
-    Description: Where a camera publishes, for example cam1
+    Description: URL at which the camera cam1 publishes
     Value: !Sub rtsp://${Balancer.DNSName}:8554/cam1
   Watch:
-    Description: Where it is watched
+    Description: RTSP URL for watching cam1
     Value: !Sub rtsp://${Balancer.DNSName}:9554/cam1
   Hls:
     Condition: HasReaderBalancers
-    Description: The same by HLS
+    Description: HLS URL for cam1
     Value: !Sub
       - ${Scheme}://${Balancer.DNSName}:9888/cam1/index.m3u8
       - Scheme: !If [HasCertificate, https, http]
   Whep:
     Condition: HasReaderBalancers
-    Description: The same by WebRTC
+    Description: WebRTC (WHEP) URL for cam1
     Value: !Sub
       - ${Scheme}://${Balancer.DNSName}:9889/cam1/whep
       - Scheme: !If [HasCertificate, https, http]
   Addresses:
     Condition: HasFixedAddresses
-    Description: For firewalls and cameras that know no names; they never change
+    Description: Fixed IP addresses, for firewalls and cameras without DNS
     Value: !Sub ${AddressA} ${AddressB}
   Workers:
     Description: Security group for machines with AI workers
@@ -1235,8 +1233,8 @@ Outputs:
     Description: Secret that holds the workers' token
     Value: !Ref WorkerToken
   Archive:
-    Description: Bucket of the recordings; it stays when the stack is deleted
+    Description: Recordings bucket, which is kept when the stack is deleted
     Value: !Ref Archive
   Logs:
-    Description: Group in CloudWatch with the logs of all machines, also of those that are gone
+    Description: CloudWatch log group of all instances, including terminated ones
     Value: !Ref Logs

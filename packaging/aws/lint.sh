@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Lints the template for AWS with cfn-lint. `make lint` has no time for that, and reads the template's text alone
+# Lints the CloudFormation template with cfn-lint. That is too slow for `make lint`, which only checks the template's text
 # (packaging/tests/template_test.py).
-#   lint.sh FOLDER      cfn-lint is installed there once, from PyPI
+# Usage: lint.sh DIRECTORY    (cfn-lint is installed there from PyPI on first use)
 set -euo pipefail
 
 version=1.64.0
@@ -10,7 +10,7 @@ venv="$1/cfn-lint-$version"
 if [ ! -e "$venv/installed" ]; then
     python3 -m venv --clear "$venv"
     if ! "$venv/bin/pip" install --quiet --disable-pip-version-check --no-compile "cfn-lint==$version"; then
-        echo "skipped: the template for AWS: cfn-lint cannot be had from PyPI" | tee -a "${MTXFLEET_TEST_NOTES:-/dev/null}" >&2
+        echo "skipped: the AWS template: cannot install cfn-lint from PyPI" | tee -a "${MTXFLEET_TEST_NOTES:-/dev/null}" >&2
         exit 0
     fi
     touch "$venv/installed"

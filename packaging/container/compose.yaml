@@ -1,4 +1,4 @@
-# A node of mtxfleet: its agent and its MediaMTX, on the network of their host (docs/guide/images.md).
+# An mtxfleet node, consisting of the agent and MediaMTX on the host network. See docs/guide/images.md.
 name: mtxfleet
 
 services:
@@ -8,7 +8,8 @@ services:
     network_mode: host
     restart: always
     working_dir: /var/lib/mediamtx
-    # Ends with MediaMTX, or when the agent asks for a new one by the file `restart` (mediamtx.restart_command).
+    # Exits when MediaMTX does, or when the agent requests a restart by creating the file `restart`
+    # (mediamtx.restart_command).
     command:
       - sh
       - -c

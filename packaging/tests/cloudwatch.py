@@ -1,6 +1,6 @@
-"""As much of AWS's metadata service and of CloudWatch Logs as `mtxfleet send-logs` needs, on loopback.
+"""A minimal mock of the AWS metadata service and CloudWatch Logs for `mtxfleet send-logs`, on loopback.
 
-cloudwatch.py URL SENT: it writes its address to the first file, and what it is sent to the second.
+Usage: cloudwatch.py URL SENT. It writes its address to the file URL, and appends request bodies to the file SENT.
 """
 
 import json
@@ -23,10 +23,10 @@ TEXTS = {
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Of one request."""
+    """Handles one request."""
 
     def answer(self) -> None:
-        """Without a line in the log, which would be sent here."""
+        """Records the body and responds. It logs nothing, because log lines would be sent back here."""
         with Path(sys.argv[2]).open("ab") as sent:
             sent.write(self.rfile.read(int(self.headers.get("Content-Length", 0))) + b"\n")
         text = TEXTS.get(self.path, "")

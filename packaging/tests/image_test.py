@@ -1,4 +1,4 @@
-"""Image and Debian package on real machines: started from the image, set up by command, upgraded, restarted, removed.
+"""Tests the image and the Debian package on booted machines: first boot, manual setup, upgrade, restart and removal.
 
 PACKAGE=target/package/mtxfleet_*.deb MEDIAMTX_BIN=... LAB_WORKER=... python3 packaging/tests/image_test.py
 """
@@ -26,8 +26,8 @@ from machines import Machine, beside, wait_for
 PACKER = Path(__file__).parent.parent.parent / "packer"
 KEY = "0f" * 32
 
-# What is there before the image is taken, and must not be in it.
-OF_ONE_MACHINE = {
+# Machine-specific files that exist before the image is built and must not end up in it.
+MACHINE_SPECIFIC_FILES = {
     "/etc/mtxfleet/agent.toml": "node.role = 'ingestion'",
     "/etc/mtxfleet/distribution/cluster.key": KEY,
     "/var/lib/mtxfleet/drain.json": "{}",
@@ -40,25 +40,25 @@ OF_ONE_MACHINE = {
 }
 
 image: Path
-"""What every machine is started from."""
+"""The root file system from which every machine boots."""
 bare: Path
-"""The same before it was made an image."""
+"""The base system before provisioning."""
 
 CAMERA = """ffmpeg -hide_banner -loglevel warning -nostdin -f lavfi -i
     testsrc2=size=320x180:rate=25,noise=alls=6:allf=t,realtime -pix_fmt yuv420p -c:v libx264 -preset ultrafast -tune zerolatency
     -g 50 -keyint_min 50 -f rtsp -rtsp_transport tcp"""
-"""Noise, so that no two pictures are alike."""
+"""A test camera. The noise makes every frame unique."""
 
 
 def note(line: str) -> None:
-    """Shown at the end of the run, as the other tests' notes are."""
+    """Prints a line and adds it to the notes shown at the end of the test run."""
     print(line, file=sys.stderr)
     if notes := os.environ.get("MTXFLEET_TEST_NOTES"):
         with Path(notes).open("a") as file:
             file.write(f"{line}\n")
 
 
-# As a machine does that upgrades itself.
+# Holds the package manager's locks, as an unattended upgrade would.
 INSTALLS_MEANWHILE = """
 import fcntl, pathlib, time
 locks = "/var/lib/dpkg/lock-frontend", "/var/lib/dpkg/lock", "/var/lib/apt/lists/lock", "/var/cache/apt/archives/lock"
@@ -71,18 +71,18 @@ time.sleep(3)
 
 
 class Node(Protocol):
-    """What has an agent, of whichever kind of machine it is."""
+    """Any machine that runs an agent."""
 
     address: str
 
 
 def given() -> dict[str, str]:
-    """What every image is made with."""
+    """Returns the inputs for building an image."""
     return {"package": os.environ["PACKAGE"], "mediamtx": os.environ["MEDIAMTX_BIN"]}
 
 
 def setUpModule() -> None:
-    """Makes the image by the script that Packer runs: without a network, beside others who install something, and twice."""
+    """Builds the image with Packer's provisioning script: offline, twice, and while another process holds the apt locks."""
     global image, bare
     if reason := machines.why_not():
         note(f"skipped: image and package on machines of systemd-nspawn: {reason}")
@@ -93,14 +93,14 @@ def setUpModule() -> None:
     shutil.rmtree(image, ignore_errors=True)
     machines.run("cp", "-a", str(bare), str(image), within=300)
     for _ in range(2):
-        # Not below /tmp, which a container has for itself.
+        # Avoid /tmp, because the container mounts its own.
         work = image / "root/given"
         work.mkdir()
         for name, source in given().items():
             shutil.copy(source, work / name)
         for script in ("provision.sh", "clean.sh"):
             shutil.copy(PACKER / script, work)
-        for path, text in OF_ONE_MACHINE.items():
+        for path, text in MACHINE_SPECIFIC_FILES.items():
             (image / path.lstrip("/")).parent.mkdir(parents=True, exist_ok=True)
             (image / path.lstrip("/")).write_text(text)
         (work / "meanwhile.py").write_text(INSTALLS_MEANWHILE)
@@ -110,27 +110,27 @@ def setUpModule() -> None:
             *("sh", "-c", f"cd /root/given && {{ {meanwhile}; sh provision.sh package mediamtx; }}"),
         )
         shutil.rmtree(work)
-    # Of the places where cloud-init looks, only one on the machine's own disk is asked here.
+    # Restrict cloud-init to the data source on the machine's own disk.
     (image / "etc/cloud/cloud.cfg.d/99-test.cfg").write_text("datasource_list: [NoCloud]\n")
 
 
 class OnMachines(unittest.TestCase):
-    """Each test has a network and machines of its own."""
+    """A base class that gives each test its own network and machines."""
 
     def setUp(self) -> None:
-        """The network, and what ends with the test."""
+        """Creates the network and the cleanup stack."""
         self.ends = contextlib.ExitStack()
         self.addCleanup(self.ends.close)
         self.folder = Path(self.ends.enter_context(tempfile.TemporaryDirectory(prefix="mtxfleet-")))
         self.ends.enter_context(machines.network())
         self.logins: dict[str, str] = {}
 
-    def began(self, told: str) -> None:
-        """A fleet, whose first `init` said this. Cameras and readers log in as it says."""
-        self.logins = dict(re.findall(r"rtsp://(\w+):(\S+)@", told))
+    def began(self, init_output: str) -> None:
+        """Stores the camera and viewer credentials that the first `mtxfleet init` printed."""
+        self.logins = dict(re.findall(r"rtsp://(\w+):(\S+)@", init_output))
 
     def url(self, user: str, machine: Node, port: int = 8554) -> str:
-        """Of its RTSP server."""
+        """Returns the URL of a machine's RTSP server, with the credentials of `user`."""
         return f"rtsp://{user}:{self.logins[user]}@{machine.address}:{port}"
 
     def machine(
@@ -141,7 +141,7 @@ class OnMachines(unittest.TestCase):
         below: Path | None = None,
         with_cloud_init: bool = False,
     ) -> Machine:
-        """One that is off."""
+        """Creates a machine without booting it."""
         machine = Machine(below or image, number, files)
         self.ends.callback(machine.end)
         if not with_cloud_init:
@@ -149,44 +149,44 @@ class OnMachines(unittest.TestCase):
         return machine
 
     def ask(self, machine: Node, path: str) -> str | None:
-        """What its agent answers with success, asked over the network."""
+        """Requests `path` from a machine's agent over the network. Returns None unless it succeeds."""
         url = f"http://{machine.address}:8780{path}"
         asked = ["ip", "netns", "exec", machines.SWITCH, "curl", "--silent", "--fail", "--max-time", "2", url]
         done = subprocess.run(asked, check=False, capture_output=True, text=True)
         return done.stdout if done.returncode == 0 else None
 
     def wait_ready(self, machine: Machine) -> None:
-        """Until load balancers may send somebody there."""
+        """Waits until the node accepts new sessions."""
         try:
             wait_for(f"{machine.name} to be ready", lambda: self.ask(machine, "/readyz") is not None)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{machine.run('journalctl -n 60 --no-pager')}") from error
 
     def wait_up(self, machine: Machine) -> None:
-        """Until it has booted."""
+        """Waits until the machine has booted."""
         wait_for(f"{machine.name} to be up", lambda: machine.tries("systemctl is-active multi-user.target"))
 
     def states(self, machine: Machine) -> dict[str, Any]:
-        """Of every node that this one knows."""
+        """Returns the state of every node that this machine's agent knows."""
         fleet = json.loads(self.ask(machine, "/v1/fleet") or '{"members": []}')
         return {member["node"]: (member["load"] or {}).get("state") for member in fleet["members"]}
 
     def camera(self, machine: Node) -> None:
-        """`cam1`, which publishes to this node until the end."""
+        """Publishes `cam1` to this node until the test ends."""
         command = (*CAMERA.split(), f"{self.url('camera', machine)}/cam1")
         self.ends.enter_context(beside(*command, log=self.folder / "camera"))
         wait_for("the camera to be seen", lambda: '"flowing":true' in (self.ask(machine, "/v1/streams") or ""))
 
     def watch(self, machine: Node) -> None:
-        """Reads `cam1` there."""
+        """Waits until `cam1` can be read from this machine."""
         probe = f"ffprobe -loglevel error -rtsp_transport tcp {self.url('viewer', machine)}/cam1"
         watch = ["ip", "netns", "exec", machines.SWITCH, "timeout", "10", *probe.split()]
         wait_for(
-            "somebody to see cam1", lambda: subprocess.run(watch, check=False, capture_output=True).returncode == 0
+            "cam1 to be readable", lambda: subprocess.run(watch, check=False, capture_output=True).returncode == 0
         )
 
     def worker(self, name: str, machine: Machine, token: str) -> "Worker":
-        """It reads `cam1` at the second node of this machine."""
+        """Starts a worker that reads `cam1` from this machine's second node."""
         worker = Worker(self.folder / name)
         url, agent = self.url("viewer", machine, 9554), f"http://{machine.address}:9780"
         named = (url, "fleet", "cam1", name, token, str(self.folder / f"{name}.journal"), "-", agent)
@@ -195,7 +195,7 @@ class OnMachines(unittest.TestCase):
         return worker
 
     def started(self, more: str = "") -> Machine:
-        """A lone ingestion node."""
+        """Starts a single ingestion node."""
         machine = self.machine(1)
         machine.boot()
         self.wait_up(machine)
@@ -207,33 +207,33 @@ class OnMachines(unittest.TestCase):
 
 
 class Worker:
-    """What a worker beside the machines writes down."""
+    """The log of a worker that runs in the machines' network."""
 
     def __init__(self, log: Path) -> None:
         self.log = log
 
     def frames(self) -> list[str]:
-        """Hashes of its pictures, in the order in which it got them."""
+        """Returns the hashes of the received frames, in order."""
         lines = self.log.read_text().splitlines()
         if wrong := [line for line in lines if line[:2] in ("G ", "E ")]:
-            raise AssertionError(f"{self.log.name} lacks something: {wrong}")
+            raise AssertionError(f"{self.log.name} reports gaps or errors: {wrong}")
         return [line.split()[1] for line in lines if line.startswith("F ") and len(line.split()) == 4]
 
     def wait_for_more(self, count: int) -> None:
-        """So many frames more than it has now."""
+        """Waits until the worker has received `count` more frames."""
         wanted = len(self.frames()) + count if self.log.exists() else count
         wait_for(f"{wanted} frames at {self.log.name}", lambda: len(self.frames()) >= wanted)
 
 
 def between(one: list[str], other: list[str]) -> list[str]:
-    """The part of `one` from the first to the last frame that `other` has, too."""
+    """Returns the slice of `one` from the first to the last frame that also occurs in `other`."""
     shared = set(other)
     at = [index for index, frame in enumerate(one) if frame in shared]
     return one[at[0] : at[-1] + 1] if at else []
 
 
 def newer(package: Path, folder: Path) -> Path:
-    """The same package as a later version."""
+    """Repackages `package` with a higher version number."""
     content, later = folder / "package", folder / "later.deb"
     machines.run("dpkg-deb", "--raw-extract", str(package), str(content))
     control = content / "DEBIAN/control"
@@ -243,15 +243,15 @@ def newer(package: Path, folder: Path) -> Path:
 
 
 def process(machine: Machine, unit: str) -> str:
-    """Which process a unit is."""
+    """Returns the ID of a unit's main process."""
     return machine.run(f"systemctl show --property=MainPID --value {unit}").strip()
 
 
 class Image(OnMachines):
-    """One image for every role."""
+    """Tests of the machine image, which serves every role."""
 
-    def test_nothing_of_one_machine_stays_in_the_image(self) -> None:
-        left = [path for path in OF_ONE_MACHINE if (file := image / path.lstrip("/")).exists() and file.read_text()]
+    def test_image_has_no_machine_specific_files(self) -> None:
+        left = [path for path in MACHINE_SPECIFIC_FILES if (file := image / path.lstrip("/")).exists() and file.read_text()]
         self.assertEqual(left, [])
         machine_id = image / "etc/machine-id"
         self.assertIn(machine_id.read_text().strip() if machine_id.exists() else "", ("", "uninitialized"))
@@ -259,7 +259,7 @@ class Image(OnMachines):
     def test_a_machine_is_ready_within_5_s_of_its_first_boot(self) -> None:
         wanted = f'role = "distribution"\n[cluster]\nkey = "{KEY}"\n'
         machine = self.machine(1, {"/etc/mtxfleet/init.toml": wanted})
-        # A distribution node alone finds no streams: it is in service once it hears another.
+        # A distribution node becomes ready only once it has contact with an ingestion node.
         other = self.machine(
             2, {"/etc/mtxfleet/init.toml": f'role = "ingestion"\njoin = "10.77.0.1"\n[cluster]\nkey = "{KEY}"\n'}
         )
@@ -271,7 +271,7 @@ class Image(OnMachines):
         note(f"ran:     first boot of an image to a ready node: {took:.1f} s")
         self.assertLess(took, 5)
 
-    def test_a_cloud_says_at_first_boot_what_a_machine_is(self) -> None:
+    def test_cloud_init_sets_up_the_node_at_first_boot(self) -> None:
         data = f"""#cloud-config
 write_files:
   - path: /etc/mtxfleet/init.toml
@@ -287,13 +287,13 @@ write_files:
         machine = self.machine(1, files, with_cloud_init=True)
         begun = machine.boot()
         self.wait_ready(machine)
-        note(f"ran:     the same with cloud-init: {time.monotonic() - begun:.1f} s")
+        note(f"ran:     first boot with cloud-init: {time.monotonic() - begun:.1f} s")
         self.assertEqual(self.states(machine), {"ingest-7": "active"})
 
-    def test_a_machine_that_was_told_nonsense_stays_out_of_service_and_says_so(self) -> None:
+    def test_invalid_init_file_is_reported_and_no_service_starts(self) -> None:
         machine = self.machine(1, {"/etc/mtxfleet/init.toml": f'role = "distributoin"\n[cluster]\nkey = "{KEY}"\n'})
         machine.boot()
-        wait_for("the console to say why", lambda: 'node.role: "distributoin" is not known' in machine.console())
+        wait_for("the error on the console", lambda: 'node.role: "distributoin" is not known' in machine.console())
         self.wait_up(machine)
         for unit in ("mediamtx", "mtxfleet"):
             self.assertEqual(process(machine, unit), "0")
@@ -302,19 +302,19 @@ write_files:
         machine.run("systemctl restart mtxfleet-init mediamtx mtxfleet")
         self.wait_ready(machine)
 
-    def test_a_machine_that_was_told_nothing_says_so(self) -> None:
+    def test_missing_init_file_is_reported(self) -> None:
         machine = self.machine(1)
         machine.boot()
-        wait_for("the console to say so", lambda: "it has no /etc/mtxfleet/init.toml" in machine.console())
+        wait_for("the notice on the console", lambda: "it has no /etc/mtxfleet/init.toml" in machine.console())
 
-    def test_a_first_boot_turns_on_nothing_that_is_off(self) -> None:
+    def test_first_boot_leaves_disabled_units_disabled(self) -> None:
         machine = self.machine(1)
         machine.boot()
         self.wait_up(machine)
         off = ("haproxy", "mtxfleet-drain-at-shutdown")
         self.assertEqual(machine.run(f"systemctl is-enabled {' '.join(off)}; true").split(), ["disabled"] * len(off))
 
-    def test_a_machine_with_options_for_one_is_a_load_balancer(self) -> None:
+    def test_machine_with_balancer_options_runs_a_load_balancer(self) -> None:
         node = self.started()
         self.camera(node)
         options = f"OPTIONS=--agents http://{node.address}:8780 --ingestion-bind 0.0.0.0:8554\n"
@@ -324,13 +324,13 @@ write_files:
         self.assertEqual(set(balancer.run("ps -o user:20= -C haproxy,mtxfleet").split()), {"mtxfleet-lb"})
         self.assertIsNone(balancer.tries("runuser -u mtxfleet-lb -- ls /etc/mtxfleet"))
 
-    def test_an_upgrade_of_a_load_balancer_cuts_no_camera_and_leaves_no_old_process(self) -> None:
-        """One that a release before has set up, in a fleet of that time: what goes through TLS would keep the old process."""
+    def test_balancer_upgrade_keeps_cameras_connected_and_stops_the_old_process(self) -> None:
+        """Uses an older release's layout without TLS, because TLS connections would keep the old process running."""
         node = self.started("--set cluster.starts_strict=false")
         options = f"OPTIONS=--agents http://{node.address}:8780 --ingestion-bind 0.0.0.0:8554\n"
         balancer = self.machine(2, {"/etc/mtxfleet/balancer.conf": options})
         balancer.boot()
-        wait_for("it to listen", lambda: balancer.tries("ss -Hltn sport 8554 | grep ."))
+        wait_for("the balancer to listen", lambda: balancer.tries("ss -Hltn sport 8554 | grep ."))
         command = (*CAMERA.split(), f"{self.url('camera', balancer)}/cam1")
         self.ends.enter_context(beside(*command, log=self.folder / "camera"))
         self.watch(node)
@@ -345,7 +345,7 @@ write_files:
         self.assertEqual(len(holders()), 1)
         self.watch(node)
 
-    def test_packer_builds_it(self) -> None:
+    def test_packer_builds_the_image(self) -> None:
         if reason := packer_build.why_not():
             note(f"skipped: packer build against moto: {reason}")
             self.skipTest(reason)
@@ -354,8 +354,8 @@ write_files:
         machine.boot()
         self.wait_up(machine)
         begun = time.monotonic()
-        said = packer_build.build(machine, PACKER, given(), self.folder, image.parent.parent)
-        self.assertIn("AMIs were created", said)
+        log = packer_build.build(machine, PACKER, given(), self.folder, image.parent.parent)
+        self.assertIn("AMIs were created", log)
         machine.run("mtxfleet --version && mediamtx --version")
         left = machine.run("cat /home/admin/.ssh/authorized_keys; find /etc/mtxfleet /etc/ssh -type f -name '*_key*'")
         self.assertEqual(left.strip(), "")
@@ -396,7 +396,7 @@ class Containers(OnMachines):
 
         host.compose("exec", "-T", "mediamtx", "sh", "-c", "kill -STOP $(pidof mediamtx)")
         wait_for("the agent to notice that MediaMTX hangs", lambda: is_ready() is None)
-        wait_for("it to be started again", is_ready, within=150)
+        wait_for("MediaMTX to be restarted", is_ready, within=150)
 
         self.camera(host)
         self.watch(host)
@@ -411,7 +411,7 @@ class Containers(OnMachines):
 
 
 class Package(OnMachines):
-    """The units of the package."""
+    """Tests of the Debian package and its systemd units."""
 
     def test_three_empty_machines_are_a_fleet_that_drains_after_ten_commands(self) -> None:
         first, *others = all_three = [self.machine(number) for number in (1, 2, 3)]
@@ -430,7 +430,7 @@ class Package(OnMachines):
         run(first, "mtxfleet init --role distribution --beside")
         run(first, start)
         for machine in others:
-            # A user's one command: ssh root@10.77.0.1 mtxfleet invite | mtxfleet init --from - --role ingestion
+            # Counts as one command: ssh root@10.77.0.1 mtxfleet invite | mtxfleet init --from - --role ingestion
             run(machine, "mtxfleet init --from - --role ingestion", first.run("mtxfleet invite"))
             run(machine, "mtxfleet init --role distribution --beside")
             run(machine, start)
@@ -448,19 +448,19 @@ class Package(OnMachines):
         frames, all_frames = moves.frames(), stays.frames()
         frames, all_frames = between(frames, all_frames), between(all_frames, frames)
         self.assertGreater(len(frames), 100)
-        self.assertEqual(frames, all_frames, "no frame is lost, repeated or in another place")
+        self.assertEqual(frames, all_frames, "no frame may be lost, repeated or reordered")
         note(
             f"ran:     three empty machines to six nodes: {ready:.0f} s; a drain of one, {len(frames)} frames read, none lost"
         )
 
-    def test_an_upgrade_starts_the_agent_anew_and_neither_restarts_mediamtx_nor_drains(self) -> None:
+    def test_upgrade_restarts_only_the_agent_and_does_not_drain(self) -> None:
         machine = self.started()
         server, agent = process(machine, "mediamtx"), process(machine, "mtxfleet")
         machine.put("/root/mtxfleet.deb", newer(Path(os.environ["PACKAGE"]), self.folder))
         good = machine.run("cat /etc/mtxfleet/agent.toml")
         machine.run("cat >/etc/mtxfleet/agent.toml", good + '[drain]\nnotice = "7 parsecs"\n')
         machine.run("dpkg --install /root/mtxfleet.deb")
-        self.assertEqual(process(machine, "mtxfleet"), agent, "it would not start again")
+        self.assertEqual(process(machine, "mtxfleet"), agent, "an agent with an invalid file must not be restarted")
         machine.run("cat >/etc/mtxfleet/agent.toml", good)
         machine.run("dpkg --install /root/mtxfleet.deb")
         self.assertIn("+later", machine.run("dpkg-query --show mtxfleet"))
@@ -487,12 +487,12 @@ class Package(OnMachines):
         machine.boot()
         self.wait_up(machine)
         self.assertEqual(machine.run("systemctl is-enabled mtxfleet-logs"), "enabled\n")
-        self.assertEqual(process(machine, "mtxfleet-logs"), "0", "it has no group")
+        self.assertEqual(process(machine, "mtxfleet-logs"), "0", "the unit must not start without a log group")
         machine.run("systemd-run python3 /root/cloudwatch.py /root/url /root/sent")
-        url = wait_for("the stand-in to listen", lambda: machine.tries("grep . /root/url")).strip()
+        url = wait_for("the mock server to listen", lambda: machine.tries("grep . /root/url")).strip()
         where = f"MTXFLEET_ASKS_THIS_MACHINE_ONLY=true AWS_EC2_METADATA_SERVICE_ENDPOINT={url} AWS_ENDPOINT_URL={url}"
         drop_in = "/run/systemd/system/mtxfleet-logs.service.d"
-        # In a container the unit's own /proc has the host's boot, of which this journal has no line.
+        # In a container, the unit's private /proc shows the host's boot ID, which has no entries in this journal.
         machine.run("cat /proc/sys/kernel/random/boot_id >/run/boot_id")
         boot = "BindReadOnlyPaths=/run/boot_id:/proc/sys/kernel/random/boot_id"
         machine.run(f"mkdir -p {drop_in} && cat >{drop_in}/test.conf", f"[Service]\nEnvironment={where}\n{boot}\n")
@@ -505,7 +505,7 @@ class Package(OnMachines):
 
         is_sent("before-the-upgrade")
         self.assertEqual(machine.run("find /etc -name logs.conf"), "/etc/mtxfleet-logs/logs.conf\n")
-        wait_for("its cursor", lambda: machine.tries("test -s /var/lib/private/mtxfleet-logs/cursor"))
+        wait_for("the journal cursor", lambda: machine.tries("test -s /var/lib/private/mtxfleet-logs/cursor"))
         before = process(machine, "mtxfleet-logs")
         machine.put("/root/mtxfleet.deb", newer(Path(os.environ["PACKAGE"]), self.folder))
         machine.run("systemctl mask mtxfleet-lb && dpkg --install /root/mtxfleet.deb")
@@ -517,11 +517,11 @@ class Package(OnMachines):
         machine.run("dpkg --purge mtxfleet")
         self.assertEqual(machine.run("find /var/lib /etc/systemd -name 'mtxfleet-logs*'"), "")
 
-    def test_a_machine_that_is_turned_off_drains_its_node_first_and_serves_again_when_it_is_back(self) -> None:
+    def test_node_drains_at_shutdown_and_returns_to_service_after_boot(self) -> None:
         machine = self.started()
         machine.run("systemctl enable --now mtxfleet-drain-at-shutdown")
         self.assertIsNone(
-            machine.tries("systemctl restart mtxfleet-drain-at-shutdown"), "only the machine's end does it"
+            machine.tries("systemctl restart mtxfleet-drain-at-shutdown"), "only a shutdown may stop this unit"
         )
         machine.run("systemctl restart mediamtx mtxfleet")
         self.wait_ready(machine)
@@ -530,8 +530,8 @@ class Package(OnMachines):
         machine.boot()
         self.wait_ready(machine)
 
-    def test_what_the_manual_has_one_type_on_a_node_works(self) -> None:
-        """Word for word: tests/tests/documented.rs looks for these commands here."""
+    def test_documented_commands_work_on_a_node(self) -> None:
+        """Keep these commands verbatim, because tests/tests/documented.rs searches this file for them."""
         machine = self.started()
         server = process(machine, "mediamtx")
         for command in (
@@ -556,7 +556,7 @@ class Package(OnMachines):
         machine.run("systemctl revert mediamtx && systemctl restart mediamtx mtxfleet")
         self.wait_ready(machine)
 
-    def test_the_agents_account_leads_root_to_no_file_and_no_program(self) -> None:
+    def test_agent_user_cannot_trick_root_into_using_a_file_or_program(self) -> None:
         machine = self.started()
         secret = "ff" * 32
         machine.run(f"echo {secret} >/root/secret; chmod 600 /root/secret; systemctl stop mtxfleet mediamtx")
@@ -578,7 +578,7 @@ class Package(OnMachines):
         self.assertEqual(machine.run("stat -c %U /root/secret; cat /root/secret").split(), ["root", secret])
         machine.run("test ! -e /root/agent.toml")
 
-    def test_a_reload_takes_what_has_changed_and_refuses_what_is_wrong(self) -> None:
+    def test_reload_applies_valid_changes_and_rejects_invalid_ones(self) -> None:
         machine = self.started()
         agent, good = process(machine, "mtxfleet"), machine.run("cat /etc/mtxfleet/agent.toml")
 
@@ -586,19 +586,19 @@ class Package(OnMachines):
             machine.run("cat >/etc/mtxfleet/agent.toml", good + more)
             machine.run("systemctl reload mtxfleet" if is_good else "! systemctl reload mtxfleet")
 
-        def verdict() -> str:
-            return self.ask(machine, "/v1/health") or "config_refused or not, nobody answers"
+        def health() -> str:
+            return self.ask(machine, "/v1/health") or "no response, so config_refused is unknown"
 
         reload('[drain]\nnotice = "7s"\n')
-        wait_for("it to be taken", lambda: "drain.notice" in machine.run("journalctl --unit=mtxfleet --output=cat"))
-        self.assertNotIn("config_refused", verdict())
+        wait_for("the change to be applied", lambda: "drain.notice" in machine.run("journalctl --unit=mtxfleet --output=cat"))
+        self.assertNotIn("config_refused", health())
         reload('[drain]\nnotice = "7 parsecs"\n', is_good=False)
-        wait_for("it to be refused", lambda: "config_refused" in verdict())
+        wait_for("the change to be rejected", lambda: "config_refused" in health())
         reload('[drain]\nnotice = "8s"\n')
-        wait_for("the right one to be taken", lambda: "config_refused" not in verdict())
+        wait_for("the corrected file to be applied", lambda: "config_refused" not in health())
         self.assertEqual(process(machine, "mtxfleet"), agent)
 
-    def test_an_agent_that_hangs_is_started_again_and_starts_a_mediamtx_that_hangs(self) -> None:
+    def test_hung_agent_and_hung_mediamtx_are_restarted(self) -> None:
         machine = self.started()
         server, agent = process(machine, "mediamtx"), process(machine, "mtxfleet")
         machine.run(f"kill -STOP {agent}")

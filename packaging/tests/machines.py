@@ -1,7 +1,7 @@
-"""Debian machines of systemd-nspawn, in a network of their own that reaches nothing else.
+"""Debian test machines that run under systemd-nspawn, in an isolated network.
 
-Each is an overlay over one installed system, which mmdebstrap makes once. Their addresses are 10.77.0.1 and up, on a bridge
-in a network namespace that has no way out.
+Each machine is an overlay on one base system, which mmdebstrap creates once. Their addresses start at 10.77.0.1, on a bridge in
+a network namespace without outside access.
 """
 
 import contextlib
@@ -18,45 +18,45 @@ from pathlib import Path
 from typing import TypeVar
 
 KERNEL = "linux-image-cloud-arm64" if platform.machine() == "aarch64" else "linux-image-cloud-amd64"
-"""For machines that are emulated whole; containers have this machine's."""
+"""The kernel for fully emulated machines. Containers use the host's kernel."""
 PACKAGES = f"systemd,systemd-sysv,dbus,iproute2,ca-certificates,cloud-init,openssh-server,sudo,haproxy,{KERNEL}"
-PATIENCE = 60.0
+TIMEOUT = 60.0
 SWITCH = f"mtxfleet-{os.getpid()}"
-MORTAL = ("setpriv", "--pdeathsig", "KILL", "unshare", "--fork", "--pid", "--mount-proc", "--kill-child")
-"""Before a command: it ends with this program, and all that it has started ends with it."""
+DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "unshare", "--fork", "--pid", "--mount-proc", "--kill-child")
+"""A command prefix that kills the command and all of its children when this process exits."""
 T = TypeVar("T")
 
 
 def why_not() -> str | None:
-    """What this machine lacks for them, if anything."""
+    """Returns the reason why test machines cannot run here, or None."""
     if os.geteuid() != 0:
-        return "only root starts containers"
+        return "starting containers requires root"
     missing = [name for name in ("systemd-nspawn", "mmdebstrap", "ip", "nsenter", "setpriv") if not shutil.which(name)]
     return f"missing: {', '.join(missing)}" if missing else None
 
 
-def run(*command: str, stdin: str | None = None, within: float = PATIENCE) -> str:
-    """What a command prints; an error shows all that it said."""
+def run(*command: str, stdin: str | None = None, within: float = TIMEOUT) -> str:
+    """Runs a command and returns its standard output. On failure, the exception includes all of its output."""
     done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=within, check=False)
     if done.returncode != 0:
-        raise AssertionError(f"{' '.join(command)}: ended with {done.returncode}\n{done.stdout}{done.stderr}")
+        raise AssertionError(f"{' '.join(command)}: exited with {done.returncode}\n{done.stdout}{done.stderr}")
     return done.stdout
 
 
-def wait_for(what: str, look: Callable[[], T | None], within: float = PATIENCE) -> T:
-    """The first answer that is neither None nor False."""
+def wait_for(what: str, poll: Callable[[], T | None], within: float = TIMEOUT) -> T:
+    """Polls until the result is neither None nor False, and returns that result."""
     deadline = time.monotonic() + within
     while True:
-        found = look()
+        found = poll()
         if found is not None and found is not False:
             return found
         if time.monotonic() > deadline:
-            raise AssertionError(f"waited {within} s in vain for {what}")
+            raise AssertionError(f"timed out after {within} s waiting for {what}")
         time.sleep(0.05)
 
 
 def base(folder: Path) -> Path:
-    """A system with nothing of ours in it, made anew when it is to have other packages."""
+    """Returns a plain Debian system without mtxfleet. It is rebuilt when the package list changes."""
     root, made_of = folder / "base", folder / "base.packages"
     if not root.exists() or not made_of.exists() or made_of.read_text() != PACKAGES:
         begun = folder / "base.begun"
@@ -69,7 +69,7 @@ def base(folder: Path) -> Path:
 
 
 def from_pypi(venv: Path, program: str, package: str) -> Path:
-    """A program that is installed once."""
+    """Installs a program from PyPI on first use, and returns its path."""
     if not (found := venv / "bin" / program).exists():
         run("python3", "-m", "venv", "--clear", str(venv))
         run(str(venv / "bin/pip"), "install", "--quiet", "--disable-pip-version-check", package, within=600)
@@ -78,7 +78,7 @@ def from_pypi(venv: Path, program: str, package: str) -> Path:
 
 @contextlib.contextmanager
 def network() -> Iterator[None]:
-    """The bridge."""
+    """Creates the network namespace and bridge for the machines."""
     run("ip", "netns", "add", SWITCH)
     try:
         for command in ("link set lo up", "link add name bridge type bridge", "addr add 10.77.0.254/24 dev bridge"):
@@ -91,8 +91,8 @@ def network() -> Iterator[None]:
 
 @contextlib.contextmanager
 def beside(*command: str, log: Path, environment: dict[str, str] | None = None) -> Iterator[subprocess.Popen[bytes]]:
-    """A program in the machines' network that is on none of them, until the end."""
-    there = ("ip", "netns", "exec", SWITCH, *MORTAL)
+    """Runs a program in the machines' network, but on none of the machines, until the context ends."""
+    there = ("ip", "netns", "exec", SWITCH, *DIE_WITH_PARENT)
     with log.open("wb") as output:
         program = subprocess.Popen(
             [*there, *command], stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.STDOUT, env=environment
@@ -101,11 +101,11 @@ def beside(*command: str, log: Path, environment: dict[str, str] | None = None) 
         yield program
     finally:
         program.kill()
-        program.wait(PATIENCE)
+        program.wait(TIMEOUT)
 
 
 def removed(group: Path) -> bool:
-    """Removes a control group, innermost first; False while a process in it is still going."""
+    """Removes a cgroup and its children. Returns False while a process is still running in it."""
     with contextlib.suppress(OSError):
         for inner in (*sorted((path for path in group.rglob("*") if path.is_dir()), reverse=True), group):
             inner.rmdir()
@@ -113,7 +113,7 @@ def removed(group: Path) -> bool:
 
 
 class Machine:
-    """One machine, until its `end`."""
+    """One test machine. Call `end` to remove it."""
 
     def __init__(self, below: Path, number: int, files: dict[str, str] | None = None) -> None:
         self.name = f"m{number}"
@@ -153,7 +153,7 @@ class Machine:
             run("ip", "-n", self._netns, "link", "set", link, "up")
 
     def end(self) -> None:
-        """Nothing of it is left."""
+        """Stops the machine and removes all of its resources."""
         self.stop()
         self._leave_groups()
         run("ip", "netns", "del", self._netns)
@@ -161,7 +161,7 @@ class Machine:
         shutil.rmtree(self._folder)
 
     def put(self, path: str, content: str | Path) -> None:
-        """A file; a path is copied with its permissions."""
+        """Writes a file on the machine. A `Path` is copied with its permissions."""
         target = self.root / path.lstrip("/")
         target.parent.mkdir(parents=True, exist_ok=True)
         if isinstance(content, Path):
@@ -170,9 +170,9 @@ class Machine:
             target.write_text(content)
 
     def boot(self) -> float:
-        """Starts it, and gives the moment. Whoever kills this test kills the machine."""
-        # By itself, a killed nspawn leaves its container running.
-        command = (*MORTAL, *f"systemd-nspawn --quiet --register=no --keep-unit --machine={self.name} --boot".split())
+        """Boots the machine and returns the start time. The machine is killed if this process is."""
+        # Without the prefix, killing nspawn would leave its container running.
+        command = (*DIE_WITH_PARENT, *f"systemd-nspawn --quiet --register=no --keep-unit --machine={self.name} --boot".split())
         begun = time.monotonic()
         with (self._folder / "console").open("ab") as log:
             self._nspawn = subprocess.Popen(
@@ -185,7 +185,7 @@ class Machine:
         return begun
 
     def _cgroups(self) -> str:
-        """systemd takes the group that it finds itself in for its own, so that each machine needs another."""
+        """Returns shell commands that enter a new cgroup. Each machine needs its own, because systemd takes over its cgroup."""
         groups = [Path("/sys/fs/cgroup/unified"), Path("/sys/fs/cgroup/systemd")]
         if not groups[0].exists():
             groups = [Path("/sys/fs/cgroup")]
@@ -199,13 +199,13 @@ class Machine:
             wait_for(f"the last process of {self.name}", functools.partial(removed, group))
 
     def console(self) -> str:
-        """What the machine showed."""
+        """Returns the machine's console output."""
         return (self._folder / "console").read_text(errors="replace")
 
     def _first_process(self) -> int | None:
         assert self._nspawn is not None
         if self._nspawn.poll() is not None:
-            raise AssertionError(f"{self.name} has ended:\n{self.console()[-3000:]}")
+            raise AssertionError(f"{self.name} has exited:\n{self.console()[-3000:]}")
         below = [self._nspawn.pid]
         while below:
             process = below.pop()
@@ -215,32 +215,32 @@ class Machine:
                 below += map(int, Path(f"/proc/{process}/task/{process}/children").read_text().split())
         return None
 
-    def run(self, command: str, stdin: str | None = None, within: float = PATIENCE) -> str:
-        """Runs a command line as root, as over SSH."""
+    def run(self, command: str, stdin: str | None = None, within: float = TIMEOUT) -> str:
+        """Runs a shell command as root on the machine, as SSH would."""
         first = wait_for(f"{self.name} to start", self._first_process)
         enter = ["nsenter", f"--target={first}", "--mount", "--uts", "--ipc", "--net", "--pid", "--root"]
         clean = ["env", "-i", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root"]
-        # Its own root: the working folder that comes along is none there.
+        # Change to the machine's root directory, because the inherited working directory does not exist there.
         return run(*enter, *clean, "sh", "-c", f"cd /\n{command}", stdin=stdin, within=within)
 
     def tries(self, command: str) -> str | None:
-        """The same, where it may fail."""
+        """Like `run`, but returns None if the command fails."""
         try:
             return self.run(command)
         except AssertionError:
             return None
 
     def turn_off(self) -> None:
-        """As by its button: systemd stops everything in order. It may boot again."""
+        """Shuts the machine down cleanly. It can be booted again."""
         self.run("systemctl --no-block poweroff")
         assert self._nspawn is not None
-        self._nspawn.wait(PATIENCE)
+        self._nspawn.wait(TIMEOUT)
         self._nspawn = None
         self._leave_groups()
 
     def stop(self) -> None:
-        """As by pulling the plug."""
+        """Kills the machine, like a power loss."""
         if self._nspawn is not None:
             self._nspawn.send_signal(signal.SIGKILL)
-            self._nspawn.wait(PATIENCE)
+            self._nspawn.wait(TIMEOUT)
             self._nspawn = None

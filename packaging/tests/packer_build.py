@@ -1,8 +1,8 @@
-"""`packer build` of the template, in two ways.
+"""Runs `packer build` on the template in two ways.
 
-Where moto stands in for AWS, a machine of this test does so for the one that AWS would start: moto answers that its machines
-run, and runs none. So Packer is told where to connect, and the machine gets the key that Packer had made for it, as it would
-from AWS. By QEMU a whole machine is emulated, with a kernel of its own, and what comes out is a disk that boots.
+With moto as a mock of AWS, a test machine replaces the instance that AWS would start, because moto runs no real instances.
+Packer is told to connect to that machine, which is given the key that Packer created. With QEMU, a whole machine is emulated
+with its own kernel, and the result is a bootable disk.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ AWS = "http://127.0.0.1:5000"
 TEMPLATE = "mtxfleet.pkr.hcl"
 BEGINS = 'source "amazon-ebs" "node" {\n'
 SOURCE_OF_AWS = re.compile(rf"{re.escape(BEGINS)}.*?^}}$", re.DOTALL | re.MULTILINE)
-# `accelerator`: where /dev/kvm opens, it may yet hang.
+# Use the TCG accelerator, because KVM may hang even if /dev/kvm can be opened.
 SOURCE_OF_QEMU = """source "qemu" "node" {{
   disk_image           = true
   iso_url              = "{disk}"
@@ -41,15 +41,15 @@ SOURCE_OF_QEMU = """source "qemu" "node" {{
   qemuargs             = {arguments}
   ssh_username         = "admin"
   ssh_private_key_file = "{key}"
-  ssh_timeout          = "{patience}s"
+  ssh_timeout          = "{timeout}s"
   shutdown_command     = "sudo systemctl poweroff"
 }}"""
 DISK_SIZE = "3G"
 EMULATED_WITHIN = 600
-"""Ten times what it takes where nothing else runs."""
+"""Ten times the duration on an idle machine."""
 # QEMU gives the machine 10.0.2.15.
 BY_DHCP = "[Match]\nName=en*\n[Network]\nDHCP=yes\n"
-# Of those that the template looks for.
+# An AMI that matches the template's source filter.
 SOURCE = {
     "ami_id": "ami-0debian12",
     "name": "debian-12-amd64-20260101-1",
@@ -62,61 +62,61 @@ SOURCE = {
 
 
 def why_not() -> str | None:
-    """What this machine lacks for it, if anything."""
+    """Returns the reason why Packer cannot be tested here, or None."""
     if not shutil.which("packer"):
         return "no packer"
     version = machines.run("packer", "version").split()[1]
-    return None if version.startswith("v1.6.") else f"Packer {version} needs a plugin, and the folder's other file"
+    return None if version.startswith("v1.6.") else f"Packer {version} needs a plugin and newer.pkr.hcl"
 
 
 def why_no_disk() -> str | None:
-    """The same for a whole machine."""
+    """Returns the reason why a disk cannot be built with QEMU here, or None."""
     if platform.machine() != "x86_64":
-        return "only an x86-64 machine is emulated"
+        return "emulation is supported only on x86-64"
     wanted = ("qemu-system-x86_64", "qemu-img", "mkfs.ext4", "debugfs", "ssh-keygen")
     missing = [name for name in wanted if not shutil.which(name)]
     return f"missing: {', '.join(missing)}" if missing else why_not()
 
 
 def admit_packer(machine: Machine) -> None:
-    """Gives a machine that is off the user of Debian's images. Packer's key is missing yet."""
+    """Adds the `admin` user of Debian's images to a stopped machine. Packer's key is installed later."""
     user = "useradd --create-home --shell /bin/bash admin && install -d -m 700 -o admin -g admin /home/admin/.ssh"
     machines.run("chroot", str(machine.root), "sh", "-c", user)
     machine.put("/etc/sudoers.d/admin", "admin ALL=(ALL) NOPASSWD: ALL\n")
 
 
 def environment(folder: Path) -> dict[str, str]:
-    """Packer's, and moto's: nobody asks who this machine is."""
+    """Returns the environment for Packer and moto, with metadata service lookups disabled."""
     known = {"PATH": os.environ["PATH"], "HOME": str(folder), "CHECKPOINT_DISABLE": "1"}
     known |= {"PACKER_CACHE_DIR": str(folder / "cache"), "AWS_EC2_METADATA_DISABLED": "true"}
     return known | {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
 
 
 def changed(packer: Path, folder: Path, old: str | re.Pattern[str], new: str) -> Path:
-    """A copy of the template, with what lies beside it and another source of machines."""
+    """Copies the Packer directory, and replaces `old` with `new` in the template."""
     shutil.copytree(packer, folder / "packer")
     text, found = re.subn(old, lambda _: new, (folder / "packer" / TEMPLATE).read_text())
-    assert found == 1, "the template has another source"
+    assert found == 1, "the template's source block was not found"
     (folder / "packer" / TEMPLATE).write_text(text)
     return folder / "packer" / TEMPLATE
 
 
 @contextlib.contextmanager
 def building(template: Path, given: dict[str, str], folder: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """`packer build`, which has built it when the context ends. An error shows what was said."""
+    """Runs `packer build` and waits for it when the context ends. On failure, the exception includes its log."""
     log = folder / "packer.log"
     command = ("nice", "packer", "build", "-color=false", *(f"-var={name}={value}" for name, value in given.items()))
     try:
         with beside(*command, str(template), log=log, environment=environment(folder)) as program:
             yield program
             if program.wait(EMULATED_WITHIN) != 0:
-                raise AssertionError(f"packer build ended with {program.returncode}")
+                raise AssertionError(f"packer build exited with {program.returncode}")
     except (AssertionError, subprocess.TimeoutExpired) as error:
         raise AssertionError(f"{error}\n{log.read_text()}") from error
 
 
 def ask(question: str) -> str:
-    """What moto answers, or nothing."""
+    """Sends an EC2 API request to moto and returns the response, which is empty on failure."""
     signed = "Authorization: AWS4-HMAC-SHA256 Credential=test/20260101/eu-central-1/ec2/aws4_request"
     command = ["ip", "netns", "exec", machines.SWITCH, "curl", "--silent", "--max-time", "5", "-H", signed, AWS]
     fields = ["--data", f"{question}&Version=2016-11-15"]
@@ -124,7 +124,7 @@ def ask(question: str) -> str:
 
 
 def key() -> str | None:
-    """The public half of the one that Packer had made, with its name, as AWS writes it down on a machine."""
+    """Returns the public key that Packer created, as the `authorized_keys` line that AWS would write."""
     pairs = ask("Action=DescribeKeyPairs&IncludePublicKey=true")
     name, public = (re.search(f"<{field}>(.+?)</{field}>", pairs, re.DOTALL) for field in ("keyName", "publicKey"))
     return f"{public[1].strip()} {name[1]}\n" if name and public else None
@@ -132,7 +132,7 @@ def key() -> str | None:
 
 @contextlib.contextmanager
 def aws(folder: Path, programs: Path) -> Iterator[None]:
-    """moto, which knows one image. Its program is where the other tests have theirs."""
+    """Runs moto with a single AMI. It is installed in the directory that the other tests use."""
     program = machines.from_pypi(programs / "moto", "moto_server", "moto[server]>=5,<6")
     known = folder / "images.json"
     known.write_text(json.dumps([SOURCE]))
@@ -143,7 +143,7 @@ def aws(folder: Path, programs: Path) -> Iterator[None]:
 
 
 def build(machine: Machine, packer: Path, given: dict[str, str], folder: Path, programs: Path) -> str:
-    """Builds the image on this machine, which admits Packer, and gives what Packer said."""
+    """Builds the image on a machine prepared by `admit_packer`, and returns Packer's log."""
     more = f'custom_endpoint_ec2 = "{AWS}"\nskip_metadata_api_check = true\nssh_host = "{machine.address}"\n'
     template = changed(packer, folder, re.escape(BEGINS), BEGINS + more)
     with aws(folder, programs), building(template, given, folder) as program:
@@ -154,12 +154,12 @@ def build(machine: Machine, packer: Path, given: dict[str, str], folder: Path, p
 
 
 class Emulated:
-    """A machine with a kernel of its own, from a disk that Packer has built."""
+    """A QEMU machine with its own kernel, booted from a disk that Packer has built."""
 
     address = "127.0.0.1"
 
     def __init__(self, system: Machine, packer: Path, given: dict[str, str], folder: Path) -> None:
-        """Builds the disk. `system` is off, and has the files that Packer begins with."""
+        """Builds the disk. `system` is a stopped machine whose files are Packer's starting point."""
         self._folder, self._disk = folder, folder / "made/disk"
         kernel, initrd = (next((system.root / "boot").glob(f"{name}-*")) for name in ("vmlinuz", "initrd.img"))
         self._boots = [
@@ -183,7 +183,7 @@ class Emulated:
             made=self._disk,
             arguments=json.dumps(self._boots),
             key=key,
-            patience=EMULATED_WITHIN,
+            timeout=EMULATED_WITHIN,
         )
         template = changed(packer, folder, SOURCE_OF_AWS, source)
         template.write_text(template.read_text().replace("source.amazon-ebs.node", "source.qemu.node"))
@@ -192,18 +192,18 @@ class Emulated:
         begin.unlink()
 
     def put(self, path: str, content: str) -> None:
-        """A file on its disk, while it is off."""
+        """Writes a file to the disk. The machine must be off."""
         given = self._folder / "given"
         given.write_text(content)
         machines.run("debugfs", "-w", "-R", f"write {given} {path}", str(self._disk))
 
     def boot(self) -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
-        """Until the end of the context. Its agent is answered for at the same port of `address`."""
+        """Runs the machine until the context ends. The agent's port is forwarded to `address`."""
         drive = f"file={self._disk},format=raw,if=virtio"
         network = "user,model=virtio-net-pci,hostfwd=tcp:127.0.0.1:8780-:8780"
         emulate = f"nice qemu-system-x86_64 -accel tcg -smp 2 -m 1024 -display none -drive {drive} -nic {network}"
         return beside(*emulate.split(), *itertools.chain(*self._boots), log=self._folder / "qemu.log")
 
     def console(self) -> str:
-        """What it showed last."""
+        """Returns the end of the console output."""
         return (self._folder / "console").read_text(errors="replace")[-3000:]

@@ -1,4 +1,4 @@
-"""What packer/provision.sh takes for its two files. Nothing is installed: `apt-get` is a script of this test, and ends it."""
+"""Tests which sources packer/provision.sh accepts. Nothing is installed, because a mock `apt-get` aborts the script."""
 
 import hashlib
 import os
@@ -16,10 +16,10 @@ PACKAGE = b"a package"
 
 @unittest.skipUnless(shutil.which("curl"), "no curl")
 class Sources(unittest.TestCase):
-    """A file, or a URL with a checksum."""
+    """A source is either a file or a URL with a checksum."""
 
     def setUp(self) -> None:
-        """The package, and where it is to arrive."""
+        """Creates the package and the mock `apt-get`."""
         folder = tempfile.TemporaryDirectory()
         self.addCleanup(folder.cleanup)
         self.folder = Path(folder.name)
@@ -29,7 +29,7 @@ class Sources(unittest.TestCase):
         (self.folder / "apt-get").chmod(0o755)
 
     def provision(self, package: str, mediamtx: str | None = None, *more: str) -> str:
-        """What it says."""
+        """Runs the script and returns its standard error."""
         environment = os.environ | {"PATH": f"{self.folder}:{os.environ['PATH']}", "TAKEN": str(self.taken)}
         command = ("sh", str(PROVISION), package, mediamtx or str(self.package), *more)
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=30, check=False)
@@ -39,31 +39,31 @@ class Sources(unittest.TestCase):
     def test_a_file_and_a_url_with_its_checksum_are_installed(self) -> None:
         checksum = hashlib.sha256(PACKAGE).hexdigest()
         for source in (str(self.package), f"{self.package.as_uri()}#sha256={checksum}"):
-            said = self.provision(source)
-            self.assertTrue(self.taken.exists(), said)
+            stderr = self.provision(source)
+            self.assertTrue(self.taken.exists(), stderr)
             self.assertEqual(self.taken.read_bytes(), PACKAGE)
             self.taken.unlink()
 
-    def test_mediamtx_may_be_the_archive_of_its_release(self) -> None:
+    def test_mediamtx_may_be_a_release_archive(self) -> None:
         release, program = self.folder / "release.tar.gz", self.folder / "program"
         program.write_bytes(b"a program")
         with tarfile.open(release, "w:gz") as archive:
             archive.add(program, "mediamtx")
             archive.add(self.package, "mediamtx.yml")
         checksum = hashlib.sha256(release.read_bytes()).hexdigest()
-        said = self.provision(str(self.package), f"{release.as_uri()}#sha256={checksum}")
+        stderr = self.provision(str(self.package), f"{release.as_uri()}#sha256={checksum}")
         taken = self.folder / "taken.mediamtx"
-        self.assertTrue(taken.exists(), said)
+        self.assertTrue(taken.exists(), stderr)
         self.assertEqual(taken.read_bytes(), b"a program")
 
-    def test_more_packages_go_with_it(self) -> None:
+    def test_additional_packages_are_installed_too(self) -> None:
         self.provision(str(self.package), None, str(self.package), str(self.package))
         there = (self.folder / "taken.all").read_text().split()
         packages = [name for name in there if name.endswith(".deb")]
         self.assertEqual(packages, ["more-1.deb", "more-2.deb", "mtxfleet.deb"])
         self.assertEqual(self.taken.read_bytes(), PACKAGE)
 
-    def test_a_url_with_another_checksum_or_none_is_not(self) -> None:
+    def test_url_with_a_wrong_or_missing_checksum_is_rejected(self) -> None:
         self.provision(f"{self.package.as_uri()}#sha256={'0' * 64}")
         self.assertIn("has no checksum", self.provision(self.package.as_uri()))
         self.assertFalse(self.taken.exists())

@@ -1,4 +1,4 @@
-"""What template and units must say for the fleet's code, and for its users' secrets: read as text, in no time."""
+"""Fast, text-based checks that the AWS template and the systemd units match the fleet's code and protect secrets."""
 
 import math
 import os
@@ -18,38 +18,38 @@ case "$*" in
     *) echo "$*" ;;
 esac
 """
-"""It says what it does, and refuses whatever is asked for a masked unit."""
+"""A mock systemctl that prints its arguments, and fails for any operation on the masked unit."""
 
 
 def resource(name: str) -> str:
-    """Its lines in the template."""
+    """Returns the template text of one resource."""
     found = re.search(rf"^  {name}:\n((?:    .*\n|\n)+)", TEMPLATE, re.MULTILINE)
     assert found, f"the template has no {name}"
     return found[1]
 
 
 def all_resources() -> dict[str, str]:
-    """By name."""
+    """Returns the text of all resources, by name."""
     _, rest = TEMPLATE.split("\nResources:\n")
     return {name: resource(name) for name in re.findall(r"^  (\w+):\n    Type: ", rest, re.MULTILINE)}
 
 
 def constant(name: str, file: str) -> str:
-    """A text that the agent's code for AWS goes by."""
+    """Returns the value of a string constant in the agent's AWS code."""
     found = re.search(rf'const {name}: &str = "(.+)";', (ROOT / "agent/cloud/aws/src" / file).read_text())
     assert found, f"{file} has no {name}"
     return found[1]
 
 
 def resources(kind: str) -> dict[str, str]:
-    """All of this kind, by name."""
+    """Returns the text of all resources of one type, by name."""
     names = re.findall(rf"^  (\w+):\n    Type: {kind}\n", TEMPLATE, re.MULTILINE)
     assert names, f"the template has no {kind}"
     return {name: resource(name) for name in names}
 
 
 class WarmMachine:
-    """A machine that was set up in the warm pool, as far as the commands of its user data go."""
+    """Simulates a warm-pool instance by running the boot commands from its user data."""
 
     def __init__(self, folder: Path, machine: str) -> None:
         self.etc, self.state, self.secret = folder / "etc", folder / "state", folder / "secret"
@@ -67,13 +67,13 @@ class WarmMachine:
         self._environment = {"PATH": f"{folder / 'bin'}:{os.environ['PATH']}"}
 
     def boot(self) -> list[str]:
-        """The files that it is set up with then."""
+        """Runs the boot commands and returns the resulting configuration files."""
         subprocess.run(["sh", "-c", self._commands], env=self._environment, stderr=subprocess.DEVNULL, check=False)
         return sorted(path.name for path in self.etc.iterdir())
 
 
 class Template(unittest.TestCase):
-    """For AWS."""
+    """Checks of the CloudFormation template."""
 
     def test_agents_find_their_groups_and_answer_their_hooks(self) -> None:
         cluster, role, ours = (
@@ -92,22 +92,22 @@ class Template(unittest.TestCase):
             self.assertTrue(all(hook.startswith(ours) for hook, _ in hooks), hooks)
         self.assertIn(f"aws:ResourceTag/{cluster}: !Ref AWS::StackName", resource("RightsOfNodes"))
 
-    def test_redis_deletes_no_lease_for_want_of_memory(self) -> None:
+    def test_redis_never_evicts_leases(self) -> None:
         self.assertIn("maxmemory-policy: noeviction", resource("RedisParameters"))
         self.assertIn("CacheParameterGroupName: !Ref RedisParameters", resource("Redis"))
 
-    def test_one_redis_may_be_away_and_the_other_elects_all_the_same(self) -> None:
+    def test_elections_work_with_one_redis_server_down(self) -> None:
         servers = re.search(r"NumCacheClusters: (\d+)", resource("Redis"))
         assert servers is not None
         replicas = re.search(r"wait_replicas = (\d+)", TEMPLATE)
         self.assertLess(int(replicas.group(1)) if replicas else 0, int(servers.group(1)) - 1)
 
-    def test_a_player_stays_with_its_balancer_where_that_counts(self) -> None:
+    def test_only_hls_players_stick_to_their_balancer(self) -> None:
         self.assertIn('{ Key: stickiness.enabled, Value: "true" }', resource("HlsTargets"))
         self.assertIn("{ Key: stickiness.type, Value: source_ip }", resource("HlsTargets"))
         self.assertNotIn("stickiness", resource("WhepTargets"))
 
-    def test_a_group_ends_no_machine_of_its_own_choice_and_an_update_leaves_its_size(self) -> None:
+    def test_groups_neither_choose_instances_to_terminate_nor_resize_on_update(self) -> None:
         for role in ("Ingestion", "Distribution"):
             group, targets = resource(f"{role}Nodes"), resource(f"{role}Targets")
             self.assertNotIn("  DesiredCapacity:", group)
@@ -115,15 +115,15 @@ class Template(unittest.TestCase):
             self.assertIn("HealthCheckType: EC2", group)
             self.assertIn("HealthCheckProtocol: TCP", targets)
 
-    def test_redis_is_asked_through_tls(self) -> None:
+    def test_redis_uses_tls(self) -> None:
         self.assertIn("TransitEncryptionEnabled: true", resource("Redis"))
         self.assertIn('url = "rediss://', resource("Settings"))
 
-    def test_a_machine_is_set_up_anew_at_each_boot_until_it_is_a_node(self) -> None:
+    def test_settings_are_refetched_at_each_boot_until_the_agent_has_started(self) -> None:
         for role in ("ingestion", "distribution"):
             with tempfile.TemporaryDirectory() as folder:
                 machine = WarmMachine(Path(folder), resource(f"{role.capitalize()}Machine"))
-                self.assertEqual(machine.boot(), ["agent.toml", "cluster.key"], "its secret cannot be had now")
+                self.assertEqual(machine.boot(), ["agent.toml", "cluster.key"], "nothing may change while the secret is unavailable")
                 machine.secret.write_text("[access]")
                 self.assertEqual(machine.boot(), ["init.toml"])
                 self.assertEqual((machine.etc / "init.toml").read_text(), f'role = "{role}"\n[access]\n')
@@ -131,18 +131,18 @@ class Template(unittest.TestCase):
                 (machine.state / "generation").touch()
                 self.assertEqual(machine.boot(), ["agent.toml", "init.toml"])
 
-    def test_nodes_take_each_other_out_of_no_target_group_of_the_other_role(self) -> None:
+    def test_nodes_cannot_change_the_other_roles_target_group(self) -> None:
         self.assertNotIn("RegisterTargets", resource("RightsOfNodes"))
         self.assertNotIn("!Ref DistributionTargets", resource("Role"))
         self.assertNotIn("!Ref IngestionTargets", resource("DistributionRole"))
 
-    def test_a_network_that_is_there_gets_nothing_of_its_own_and_no_address(self) -> None:
+    def test_existing_vpc_gets_no_network_resources_or_fixed_addresses(self) -> None:
         own = {name for name, text in all_resources().items() if "    Condition: HasOwnNetwork\n" in text}
         addresses = set(resources("AWS::EC2::EIP"))
         for name, text in all_resources().items():
             if name in own | addresses:
                 continue
-            # Each of these stands in a choice, or is waited for where it is there.
+            # References to conditional resources are allowed only inside the matching condition.
             chosen = re.sub(r"!If \[HasOwnNetwork, (\[.*?\]|!Ref \w+), ", "", text)
             chosen = re.sub(r"!If\n +- (HasFixedAddresses|HasOwnNetwork)\n( +- .*\n)+", "", chosen)
             named = set(re.findall(r"(?:!Ref |!GetAtt )(\w+)", chosen)) & (own | addresses)
@@ -157,30 +157,30 @@ class Template(unittest.TestCase):
             self.assertIn("VolumeType: gp3, Encrypted: true", machine, name)
             self.assertIn("content: GROUP=${Logs}", machine, name)
 
-    def test_every_role_keeps_to_the_boundary_and_lets_operators_in(self) -> None:
+    def test_every_role_has_the_permissions_boundary_and_allows_session_manager(self) -> None:
         for name, role in resources("AWS::IAM::Role").items():
             self.assertIn("PermissionsBoundary: !If [HasBoundary, !Ref PermissionsBoundary, !Ref AWS::NoValue]", role)
             self.assertIn("ManagedPolicyArns: [!Ref RightsOfMachines", role, name)
         self.assertIn("ssmmessages:OpenDataChannel", resource("RightsOfMachines"))
 
-    def test_there_may_be_as_many_nodes_as_the_cameras_and_readers_need(self) -> None:
+    def test_maximum_group_sizes_cover_the_cameras_and_readers(self) -> None:
         for role, metric in (("Ingestion", "Cameras"), ("Distribution", "Readers")):
             policy = (ROOT / f"leader/src/{role.lower()}_orchestrator.rs").read_text()
-            figure = re.search(rf"Metric::{metric}, per_node: ([0-9.]+)", policy)
+            per_node_match = re.search(rf"Metric::{metric}, per_node: ([0-9.]+)", policy)
             headroom, spare = (re.search(rf"{key}: ([0-9.]+),", policy) for key in ("headroom", "spare"))
-            assert figure and headroom and spare
+            assert per_node_match and headroom and spare
             sizes = re.search(rf"^  {role}:\n((?:    .*\n)+)", TEMPLATE, re.MULTILINE)
             assert sizes
             rows = re.findall(r'"(\d+)": \{ Max: (\d+), Most: (\d+)\b', sizes[1])
             allowed = re.search(rf"^  {metric}:\n(?:    .*\n)*?    AllowedValues: \[(.*)\]", TEMPLATE, re.MULTILINE)
             assert allowed
             self.assertEqual([load for load, _, _ in rows], allowed[1].split(", "))
-            for load, most, machines in rows:
-                needed = math.ceil(int(load) * (1 + float(headroom[1])) / float(figure[1]) + float(spare[1]))
-                self.assertIn(int(most), range(math.ceil(needed * 1.2), needed * 2), f"{role} for {load}")
-                self.assertEqual(int(machines), int(most) + 1)
+            for load, maximum, machines in rows:
+                needed = math.ceil(int(load) * (1 + float(headroom[1])) / float(per_node_match[1]) + float(spare[1]))
+                self.assertIn(int(maximum), range(math.ceil(needed * 1.2), needed * 2), f"{role} for {load}")
+                self.assertEqual(int(machines), int(maximum) + 1)
 
-    def test_cameras_come_through_balancers_of_which_one_may_fail(self) -> None:
+    def test_camera_balancers_tolerate_one_failure(self) -> None:
         self.assertRegex(TEMPLATE, r'\n  CameraBalancers:\n.*\n    Default: "yes"\n')
         self.assertIn("TargetGroupARNs: [!Ref IngestionTargets]", resource("CameraBalancerGroup"))
         for name in ("IngestionNodes", "Role"):
@@ -203,7 +203,7 @@ class Template(unittest.TestCase):
         for rights in ("DistributionRole", "RightsOfNodes"):
             self.assertNotIn("s3:PutObject", resource(rights))
 
-    def test_parts_of_an_upload_that_nobody_ends_are_not_paid_for_for_ever(self) -> None:
+    def test_incomplete_multipart_uploads_are_aborted(self) -> None:
         self.assertIn("AbortIncompleteMultipartUpload: { DaysAfterInitiation: 1 }", resource("Archive"))
 
     def test_workers_reach_streams_and_agents_and_nothing_else(self) -> None:
@@ -216,13 +216,13 @@ class Template(unittest.TestCase):
 
 
 class Units(unittest.TestCase):
-    """Of systemd."""
+    """Checks of the systemd units and the package scripts."""
 
-    def test_mediamtx_cannot_ask_for_the_credentials_of_its_machine(self) -> None:
+    def test_mediamtx_cannot_reach_the_metadata_service(self) -> None:
         unit = (ROOT / "packaging/systemd/mediamtx.service").read_text()
         self.assertIn("\nIPAddressDeny=169.254.169.254 fd00:ec2::254\n", unit)
 
-    def test_the_package_enables_restarts_and_ends_each_unit_in_which_the_program_goes_on(self) -> None:
+    def test_package_enables_restarts_and_stops_every_long_running_unit(self) -> None:
         scripts = "".join((ROOT / "packaging/debian" / name).read_text() for name in ("postinst", "prerm"))
         scripts = scripts.replace("\\\n", "")
         for file in (ROOT / "packaging/systemd").glob("mtxfleet*.service"):
@@ -231,7 +231,7 @@ class Units(unittest.TestCase):
                 for verb in ["try-restart", "(stop|kill)"] + ["enable"] * ("[Install]" in unit):
                     self.assertTrue(re.search(f" {verb} .*{file.name}", scripts), f"{verb} {file.name}")
 
-    def test_a_unit_that_is_masked_keeps_the_package_from_nothing_else(self) -> None:
+    def test_masked_unit_does_not_abort_postinst(self) -> None:
         for masked in ("mtxfleet-logs.service", "mtxfleet-lb.service", "mediamtx-restart.path"):
             with tempfile.TemporaryDirectory() as folder:
                 script = (ROOT / "packaging/debian/postinst").read_text()

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs every bench (or those named) and collects their figures in TARGET/bench.json. All are run even when one fails;
-# then the whole fails.
+# Runs all benchmarks, or the named ones, and collects their results in TARGET/bench.json. If a benchmark fails, the
+# others still run and the script fails at the end.
 #   bench.sh TARGET [NAME...]
 set -euo pipefail
 
@@ -11,15 +11,16 @@ if [ ${#names[@]} -eq 0 ]; then
     mapfile -t names < <(sed -n 's/^        "\(.*\)" => .*/\1/p' benches/src/main.rs)
 fi
 
-# These count frames, or wait for timers, and take half of two cores: the rows run side by side. What computes the same on any
-# machine takes the time that they leave. All others have the machine for themselves, before them.
+# The benchmarks in `waiting` count frames or wait for timers and use about half of two cores, so the rows of that array
+# run concurrently. Those in `computing` give the same results on any machine and use the remaining CPU time. All other
+# benchmarks run first, one at a time.
 waiting=("last_hop" "odd_cameras" "drains outage cycles failover load_step" "crashes detection camera_restarts")
 computing="placement zones amplification frontier"
 
 results=$(mktemp -d)
 trap 'rm -r "$results"' EXIT
 
-# run NICENESS NAMES: those of them that are wanted, one after the other.
+# run NICENESS NAMES: runs the requested benchmarks among NAMES, one after another.
 run() {
     local name began
     for name in $2; do
@@ -36,7 +37,7 @@ for name in "${names[@]}"; do
 done
 for row in "${waiting[@]}"; do
     run 0 "$row" &
-    # A fleet that starts takes both cores for a moment.
+    # A starting fleet briefly uses both cores, so stagger the starts.
     [ ${#names[@]} -eq 1 ] || sleep 10
 done
 run 19 "$computing"

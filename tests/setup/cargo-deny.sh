@@ -1,22 +1,22 @@
 #!/usr/bin/env bash
-# Checks licences, banned crates, sources and advisories with cargo-deny, which is built once when it is missing (some
-# minutes). The advisory database comes from the network: where it cannot be had, that part is left out, loudly.
+# Checks licences, banned crates, sources and advisories with cargo-deny. If cargo-deny is missing, the script builds
+# it, which takes a few minutes. If the advisory database cannot be downloaded, the script skips that check and says so.
 set -euo pipefail
 
-# A version that rust-toolchain.toml's compiler builds: a newer one may need a newer compiler.
+# This version builds with the compiler in rust-toolchain.toml. Newer versions may need a newer compiler.
 version=0.20.2
 
-# As long as a clone of the database may take; without a way out some networks let a connection hang.
-fetch_within=120
+# Timeout in seconds for cloning the database. On some networks without internet access, the connection hangs.
+fetch_timeout=120
 
 if ! cargo deny --version >/dev/null 2>&1; then
     echo "cargo-deny is missing; building it"
-    # Unoptimised: that takes a third of the time to build, and some seconds more for each run.
+    # A debug build compiles in a third of the time, and each run is only a few seconds slower.
     cargo install --locked --quiet --debug "cargo-deny@$version"
 fi
 
 cargo deny --log-level error check bans licenses sources
-if timeout "$fetch_within" cargo deny --log-level error fetch db 2>/dev/null; then
+if timeout "$fetch_timeout" cargo deny --log-level error fetch db 2>/dev/null; then
     cargo deny --log-level error check --disable-fetch advisories
 else
     echo "NOT CHECKED: advisories; the database at github.com/RustSec/advisory-db cannot be fetched from here"

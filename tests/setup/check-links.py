@@ -12,7 +12,7 @@ PAGE = re.compile(r"\bdocs/[\w./-]+\.(?:md|toml|yml|json|acl|svg)\b")
 
 
 def tracked(*patterns: str) -> list[Path]:
-    """Files of the project, those among them that are not committed yet."""
+    """Returns the project's files that match the patterns, including uncommitted files."""
     command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "--", *patterns]
     names = subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
     return [Path(name) for name in names if Path(name).is_file()]
@@ -20,7 +20,7 @@ def tracked(*patterns: str) -> list[Path]:
 
 @cache
 def prose(page: Path) -> list[str]:
-    """Lines outside fenced code."""
+    """Returns the lines outside fenced code blocks."""
     lines, fenced = [], False
     for line in page.read_text().splitlines():
         if line.lstrip().startswith("```"):
@@ -32,7 +32,7 @@ def prose(page: Path) -> list[str]:
 
 @cache
 def anchors(page: Path) -> set[str]:
-    """Of the headings, as GitHub makes them."""
+    """Returns the anchors that GitHub generates for the page's headings."""
     headings = (line.lstrip("#").strip().lower() for line in prose(page) if re.match(r"#{1,6} ", line))
     found: set[str] = set()
     for heading in headings:
@@ -47,15 +47,15 @@ def anchors(page: Path) -> set[str]:
 
 
 def broken(page: Path, link: str) -> str | None:
-    """What is wrong with a link."""
+    """Returns why the link is broken, or None if it is valid."""
     if "://" in link or link.startswith("mailto:"):
         return None
     path, _, anchor = link.partition("#")
     target = page.parent / path if path else page
     if not target.exists():
-        return "there is no such file"
+        return "no such file"
     if anchor and target.suffix == ".md" and anchor not in anchors(target):
-        return "the page has no such heading"
+        return "no such heading"
     return None
 
 
@@ -69,7 +69,7 @@ def main() -> None:
     ]
     for file in tracked("*.rs", "*.sh", "*.py", "*.toml", "*.hcl", "*.yml", "*.yaml", "*.md", "Makefile"):
         names = set(PAGE.findall(file.read_text(errors="replace")))
-        faults += [f"{file}: {name}: there is no such file" for name in sorted(names) if not Path(name).exists()]
+        faults += [f"{file}: {name}: no such file" for name in sorted(names) if not Path(name).exists()]
     if faults:
         sys.exit("\n".join(faults))
 

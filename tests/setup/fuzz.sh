@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Tries the parsers of what comes from outside with bytes that cargo-fuzz invents, which is built once when it is missing.
-# What reaches new code is kept in fuzz/corpus, for the next time; what makes a parser fail in fuzz/artifacts, and its last
-# lines say how to see that again.
-#   fuzz.sh SECONDS [TARGET...]      so long for each target; all of fuzz/fuzz_targets when none is named
+# Fuzzes the parsers of untrusted input with cargo-fuzz, which the script builds if it is missing. Inputs that reach new
+# code are kept in fuzz/corpus for the next run. Inputs that crash a parser are saved in fuzz/artifacts, and the last
+# lines of output show how to reproduce the crash.
+#   fuzz.sh SECONDS [TARGET...]      runs each target for SECONDS (default: all of fuzz/fuzz_targets)
 set -euo pipefail
 
 version=0.13.1
@@ -19,10 +19,11 @@ if ! cargo fuzz --version >/dev/null 2>&1; then
     cargo install --locked --quiet --debug "cargo-fuzz@$version"
 fi
 
-# The crates that are released.
+# Fuzz the same dependency versions that are released.
 cp Cargo.lock fuzz/Cargo.lock
 
-# Without a sanitizer the compiler of rust-toolchain.toml does it; what is looked for are panics, hangs and memory.
+# Fuzzing without a sanitizer works with the compiler in rust-toolchain.toml. It finds panics, hangs and excessive
+# memory use.
 failed=()
 for target in "${targets[@]}"; do
     corpus=(fuzz/corpus/"$target")

@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# Installs the Debian packages that the lab starts: redis-server, haproxy and ffmpeg, and whatever is named as arguments,
-# as PACKAGE or PACKAGE:PROGRAM. Installs only what is missing, with apt-get, as root or through passwordless sudo;
-# otherwise prints the one command to run and ends with 1. What the system has no package of is left out, loudly (Ubuntu
-# has no chromium); who needs it says so.
+# Installs the Debian packages that the test cluster needs: redis-server, haproxy, ffmpeg, and any given as arguments in
+# the form PACKAGE or PACKAGE:PROGRAM. Only missing packages are installed, with apt-get, as root or through
+# passwordless sudo. Without those privileges, the script prints the command to run and exits with status 1. A package
+# that the distribution lacks (such as chromium on Ubuntu) is skipped with a warning, and the tests that need it report
+# that.
 #
-# A package installed here does not start its service (a policy-rc.d for the time of the installation forbids it), nor
-# at the next boot: the lab starts its own processes on loopback addresses of its own.
+# Installed services are not started (a temporary policy-rc.d prevents that) and are not enabled at boot. The test
+# cluster starts its own processes on its own loopback addresses.
 set -euo pipefail
 
-# package and the program that shows that it is there
+# Each entry is PACKAGE:PROGRAM. The package counts as installed if the program is found.
 wanted=(redis-server:redis-server haproxy:haproxy ffmpeg:ffmpeg)
 for named in "$@"; do
     case $named in
@@ -18,9 +19,9 @@ for named in "$@"; do
 done
 
 PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin"
-there() {
+is_installed() {
     case $1 in
-        # No programs: what Debian's python3 leaves out of `python3 -m venv`, and elements of GStreamer.
+        # These two packages contain no program: one has GStreamer elements, the other completes `python3 -m venv`.
         gstreamer1.0-plugins-good) gst-inspect-1.0 rtspsrc >/dev/null 2>&1 ;;
         python3-venv) python3 -c 'import ensurepip' 2>/dev/null ;;
         *) command -v "$1" >/dev/null ;;
@@ -28,7 +29,7 @@ there() {
 }
 missing=()
 for pair in "${wanted[@]}"; do
-    there "${pair#*:}" || missing+=("${pair%%:*}")
+    is_installed "${pair#*:}" || missing+=("${pair%%:*}")
 done
 if [ ${#missing[@]} -eq 0 ]; then
     exit 0
@@ -36,10 +37,10 @@ fi
 
 echo "Missing: ${missing[*]}"
 if ! command -v apt-get >/dev/null; then
-    echo "This is not a Debian system: install these with its own package manager, and try again." >&2
+    echo "apt-get is not available. Install these packages with your system's package manager, then try again." >&2
     exit 1
 fi
-leave_out_unknown() {
+skip_unavailable() {
     local known=()
     for package in "${missing[@]}"; do
         if apt-cache show "$package" >/dev/null 2>&1; then
@@ -59,8 +60,8 @@ if [ "$(id -u)" -eq 0 ]; then
 elif sudo -n true 2>/dev/null; then
     as_root=(sudo -n)
 else
-    leave_out_unknown
-    echo "Neither root nor passwordless sudo. Run this, and try again:" >&2
+    skip_unavailable
+    echo "Installing needs root or passwordless sudo. Run this command, then try again:" >&2
     echo "    sudo apt-get install --no-install-recommends ${missing[*]}" >&2
     exit 1
 fi
@@ -68,7 +69,7 @@ fi
 policy=/usr/sbin/policy-rc.d
 forbids_start=no
 if [ ! -e "$policy" ]; then
-    # 101: the action is forbidden by policy (invoke-rc.d's specification).
+    # Exit status 101 tells invoke-rc.d that policy forbids the action.
     printf '#!/bin/sh\nexit 101\n' | "${as_root[@]}" tee "$policy" >/dev/null
     "${as_root[@]}" chmod 755 "$policy"
     forbids_start=yes
@@ -80,12 +81,12 @@ restore() {
 }
 trap restore EXIT
 
-echo "Installing ${missing[*]} with apt-get; their services are neither started nor enabled."
+echo "Installing ${missing[*]} with apt-get; their services will not be started or enabled."
 "${as_root[@]}" apt-get update -q
-leave_out_unknown
+skip_unavailable
 "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends "${missing[@]}"
 if command -v systemctl >/dev/null; then
     mapfile -t units < <(dpkg -L "${missing[@]}" | sed -n 's,.*/lib/systemd/system/\([^/]*\.[a-z]*\)$,\1,p')
-    # Packages without a unit (ffmpeg) have nothing to disable, nor has a system without systemd.
+    # Ignore failures: some packages (ffmpeg) have no unit, and the system may not be running systemd.
     "${as_root[@]}" systemctl disable --quiet "${units[@]}" 2>/dev/null || true
 fi

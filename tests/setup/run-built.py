@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Runs the test programs that are built, as `cargo build --message-format json` names them on standard input.
+"""Runs the test binaries listed on standard input in the output of `cargo build --message-format json`.
 
-Two at a time, the longest first: who talks to other programs mostly waits, and unit tests mostly compute. With more of them a
-process may get no time for seconds. Each program's output comes when it has ended.
+Two binaries run at a time, slowest first. This works well because integration tests mostly wait and unit tests mostly
+compute. With more than two, a process can be starved of CPU for seconds. Each binary's output is printed when it exits.
 """
 
 import json
@@ -12,22 +12,22 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-AT_A_TIME = 2
-# Whole fleets, which wait for each other, have a run of their own.
-FLEETS = "fleet::merge::"
-OF_FLEETS = "mtxfleet_tests"
-# The others end within half a minute.
-LONGEST = (f"{OF_FLEETS} {FLEETS}", "mtxfleet_api", "mtxfleet_mediamtx", "worker", "contract")
+CONCURRENCY = 2
+# Tests of whole fleets wait for each other's cluster slots, so they get a separate run.
+FLEET_TESTS = "fleet::merge::"
+FLEET_TEST_BINARY = "mtxfleet_tests"
+# All other runs finish within 30 seconds.
+SLOWEST = (f"{FLEET_TEST_BINARY} {FLEET_TESTS}", "mtxfleet_api", "mtxfleet_mediamtx", "worker", "contract")
 SKIPPED = ("--skip", "soak::", "--skip", "release::")
 
 
 class Run(NamedTuple):
     name: str
     command: list[str]
-    folder: str
+    directory: str
 
-    def place(self) -> int:
-        return LONGEST.index(self.name) if self.name in LONGEST else len(LONGEST)
+    def priority(self) -> int:
+        return SLOWEST.index(self.name) if self.name in SLOWEST else len(SLOWEST)
 
 
 def runs(messages: list[dict]) -> list[Run]:
@@ -36,18 +36,18 @@ def runs(messages: list[dict]) -> list[Run]:
         if message["reason"] != "compiler-artifact" or not message["profile"]["test"] or not message["executable"]:
             continue
         name, program = message["target"]["name"], message["executable"]
-        folder = message["manifest_path"].rpartition("/")[0]
-        found.append(Run(name, [program, "--skip", FLEETS, *SKIPPED], folder))
-        if name == OF_FLEETS:
-            found.append(Run(f"{name} {FLEETS}", [program, FLEETS], folder))
-    return sorted(found, key=Run.place)
+        directory = message["manifest_path"].rpartition("/")[0]
+        found.append(Run(name, [program, "--skip", FLEET_TESTS, *SKIPPED], directory))
+        if name == FLEET_TEST_BINARY:
+            found.append(Run(f"{name} {FLEET_TESTS}", [program, FLEET_TESTS], directory))
+    return sorted(found, key=Run.priority)
 
 
 def passes(run: Run) -> bool:
     print(f"running {run.name}", flush=True)
     began = time.monotonic()
     into = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    ended = subprocess.run(run.command, cwd=run.folder, check=False, **into)
+    ended = subprocess.run(run.command, cwd=run.directory, check=False, **into)
     output = ended.stdout.decode(errors="replace").strip()
     result = "passed" if ended.returncode == 0 else f"FAILED ({ended.returncode})"
     print(f"\n{output}\n{run.name} {result} after {time.monotonic() - began:.0f} s\n", flush=True)
@@ -56,9 +56,9 @@ def passes(run: Run) -> bool:
 
 def main() -> None:
     found = runs([json.loads(line) for line in sys.stdin])
-    if not any(run.name == LONGEST[0] for run in found):
-        sys.exit("the tests of whole fleets are not among what is built")
-    with ThreadPoolExecutor(AT_A_TIME) as lanes:
+    if not any(run.name == SLOWEST[0] for run in found):
+        sys.exit("the end-to-end tests (mtxfleet_tests) are not among the built test binaries")
+    with ThreadPoolExecutor(CONCURRENCY) as lanes:
         results = list(lanes.map(passes, found))
     failed = [run.name for run, passed in zip(found, results) if not passed]
     if failed:

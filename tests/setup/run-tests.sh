@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# Runs the tests of the workspace, and says at the end which servers it ran on, and what was skipped.
-#   run-tests.sh FOLDER merge           what must hold before a merge
-#   run-tests.sh FOLDER ARGUMENT...     what the arguments of `cargo test` name
-# FOLDER has the programs that are built already.
+# Runs the workspace's tests, then prints which servers they ran against and what was skipped.
+#   run-tests.sh DIRECTORY merge           runs the tests that must pass before a merge
+#   run-tests.sh DIRECTORY ARGUMENT...     passes the arguments to `cargo test`
+# DIRECTORY holds the binaries, which must already be built.
 set -euo pipefail
 
 built=$1
 shift
 
-# `make` gives one with what the lints have skipped.
+# `make` passes a notes file that already lists the skipped lints.
 : "${MTXFLEET_TEST_NOTES:=$(mktemp)}"
 export MTXFLEET_TEST_NOTES
 trap 'rm -f "$MTXFLEET_TEST_NOTES"' EXIT
 
-# Looked for once, and not by each test: downloading may take long to fail.
+# Find MediaMTX once for all tests, because a download can take a long time to fail.
 if server="$("$built/mtxfleet-find-server")"; then
     export MEDIAMTX_BIN="$server"
 elif [ $? -eq 1 ]; then
@@ -26,8 +26,8 @@ else
     exit 1
 fi
 
-# Most tests wait for something, so more run side by side than there are cores; those that start a whole fleet wait for
-# each other and run a few at a time.
+# Most tests spend their time waiting, so use more threads than there are cores. Tests that start a whole fleet limit
+# their own concurrency.
 export RUST_TEST_THREADS="${RUST_TEST_THREADS:-8}"
 if [ "$*" = merge ]; then
     "${CARGO:-cargo}" build --quiet --locked --workspace --lib --bins --tests --examples --message-format json |
@@ -37,5 +37,5 @@ else
 fi
 
 echo
-echo "All checks passed. What ran, and what did not:"
+echo "All checks passed. These tests ran or were skipped:"
 sort -u "$MTXFLEET_TEST_NOTES" | sed 's/^/  /'

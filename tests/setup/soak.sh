@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Every property test and every simulation with fresh seeds and many cases, and every test in a module named `soak`. What
-# it used is printed, so that a failure is seen again by giving the same: PROPTEST_RNG_SEED, PROPTEST_CASES,
+# Runs every property test and simulation with new seeds and many cases, plus every test in a module named `soak`. To
+# reproduce a failure, set these variables to the values that the script prints: PROPTEST_RNG_SEED, PROPTEST_CASES,
 # MTXFLEET_ELECTION_FIRST, MTXFLEET_DETECTOR_FIRST.
-#   soak.sh FOLDER [TEST...]      only tests whose names contain one of these; FOLDER has the programs
+#   soak.sh DIRECTORY [TEST...]      runs only tests whose names contain a TEST; DIRECTORY holds the binaries
 set -euo pipefail
 
 fresh() { od -An -N4 -tu4 /dev/urandom | tr -d ' '; }
@@ -18,7 +18,7 @@ programs=$1
 shift
 names=("$@")
 if [ ${#names[@]} -eq 0 ]; then
-    # Functions inside of `proptest! { ... }`, which ends where its indentation does.
+    # Find the functions inside `proptest! { ... }`. The block ends at the closing brace with the same indentation.
     # shellcheck disable=SC2016 # awk's own variables
     mapfile -t names < <(git ls-files '*.rs' | xargs awk '
         /^ *proptest! \{/ { inside = 1; margin = match($0, /[^ ]/) }

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Builds the Python wheel into the folder given, with maturin from PyPI in a virtual environment beside it, and prints
-# the wheel's path. Options after the folder go to maturin (`--release`).
+# Builds the Python wheel in the given directory and prints its path. The script installs maturin from PyPI into a
+# virtual environment in that directory. Further arguments, such as `--release`, are passed to maturin.
 #
-# Ends with 3, and says why, when Python's venv or maturin cannot be had; with 1 when the wheel does not build.
+# Exits with status 3 and an explanation if Python, venv or maturin is unavailable, and with status 1 if the build
+# fails.
 set -euo pipefail
 
 folder="$1"

@@ -1,21 +1,21 @@
-//! Comparison by content: what a camera sent against what a reader got.
+//! Compares the frames that a reader received with the frames that the camera sent.
 //!
-//! Both sides are sequences of hashes of the coded pictures themselves, so nothing that a client counts or claims
-//! takes part. The camera's sequence is what a plain reader recorded at the ingestion node from before the reader
-//! under test began until after it ended.
+//! Both sides are sequences of hashes of the coded video data, so the result does not depend on any client's own
+//! counters. The reference sequence is recorded by a plain reader at the ingestion node, which starts before the reader
+//! under test and stops after it.
 //!
-//! A still scene can repeat a picture byte for byte, so one equal hash is no proof of place: a repeated picture is
-//! put where it follows its neighbours, see [`compare`].
+//! A static scene can produce identical frames, so a hash alone does not always identify a frame. [`compare`] uses the
+//! neighbouring frames to locate a repeated one.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use crate::plain_reader::{SeenFrame, VideoCodec, vcl_hash};
 
-/// One access unit as a reader saw it.
+/// One access unit and the time at which a reader received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
-    /// [`vcl_hash`] of it.
+    /// The [`vcl_hash`] of the access unit.
     pub hash: u64,
     pub at: Instant,
 }
@@ -26,8 +26,8 @@ impl From<SeenFrame> for Arrival {
     }
 }
 
-/// [`vcl_hash`] of an access unit in Annex B form (NAL units behind `00 00 01`), as the worker library hands it out.
-/// `None` when it holds no slice.
+/// Returns the [`vcl_hash`] of an access unit in Annex B format, which is how the worker library delivers video.
+/// Returns `None` if the access unit has no slice.
 #[must_use]
 pub fn vcl_hash_annex_b(codec: VideoCodec, annex_b: &[u8]) -> Option<u64> {
     let mut length_prefixed = Vec::with_capacity(annex_b.len() + 16);
@@ -38,16 +38,16 @@ pub fn vcl_hash_annex_b(codec: VideoCodec, annex_b: &[u8]) -> Option<u64> {
     vcl_hash(codec, &length_prefixed)
 }
 
-/// [`vcl_hash`] of each picture of an elementary stream in Annex B form, as ffmpeg writes it to a `.h264` or `.hevc`
-/// file. A picture begins with the slice that is its first (H.264: `first_mb_in_slice` is 0; H.265:
-/// `first_slice_segment_in_pic_flag`).
+/// Returns the [`vcl_hash`] of each frame of an Annex B elementary stream, such as a `.h264` or `.hevc` file from
+/// ffmpeg. A frame starts at a slice with `first_mb_in_slice` = 0 (H.264) or `first_slice_segment_in_pic_flag` set
+/// (H.265).
 #[must_use]
 pub fn vcl_hashes_annex_b(codec: VideoCodec, stream: &[u8]) -> Vec<u64> {
     let mut hashes = Vec::new();
     let mut picture: Vec<u8> = Vec::new();
     for unit in annex_b_units(stream) {
         let first = match codec {
-            // An Exp-Golomb 0 is a single bit 1.
+            // Exp-Golomb coding writes the value 0 as a single 1 bit.
             VideoCodec::H264 => {
                 matches!(unit, [header, slice, ..] if matches!(header & 0x1f, 1 | 5) && slice & 0x80 != 0)
             }
@@ -66,8 +66,8 @@ pub fn vcl_hashes_annex_b(codec: VideoCodec, stream: &[u8]) -> Vec<u64> {
     hashes
 }
 
-/// NAL units between start codes. A NAL unit never ends in a zero byte (H.264 section 7.4.1), so zeros before a start
-/// code belong to that.
+/// Splits Annex B data into NAL units. A NAL unit never ends in a zero byte (H.264 section 7.4.1), so trailing zeros
+/// belong to the next start code.
 fn annex_b_units(data: &[u8]) -> impl Iterator<Item = &[u8]> {
     let starts: Vec<usize> = data.windows(3).enumerate().filter(|(_, w)| *w == [0, 0, 1]).map(|(at, _)| at).collect();
     let ends: Vec<usize> = starts.iter().skip(1).copied().chain([data.len()]).collect();
@@ -78,72 +78,73 @@ fn annex_b_units(data: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// What became of one camera's frames on their way to one reader.
+/// The result of comparing one reader's frames with its camera's frames.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Comparison {
-    /// Frames of the camera from the reader's first one until reading ended.
+    /// Frames that the camera sent between the reader's first frame and the end of reading.
     pub sent: u64,
-    /// Frames that the reader got, repeats included.
+    /// Frames that the reader received, including duplicates.
     pub received: u64,
-    /// Of `sent`, those that never came.
+    /// Frames counted in `sent` that never arrived.
     pub lost: u64,
-    /// Frames that came again after they had come once.
+    /// Frames that arrived more than once. Each repeat counts.
     pub duplicated: u64,
-    /// Frames that came after a later one, for the first time.
+    /// Frames that first arrived after a later frame.
     pub out_of_order: u64,
-    /// Frames that the camera never sent: damaged on the way, or cut in half.
+    /// Received frames that match nothing the camera sent, because they were corrupted or truncated.
     pub foreign: u64,
-    /// Longest time between two frames at the reader.
+    /// The longest time between two frames at the reader.
     pub longest_pause_ms: u64,
-    /// Longest time between two frames at the ingestion node meanwhile: the camera's own stutter.
+    /// The longest time between two frames at the ingestion node over the same period, which shows the camera's own
+    /// jitter.
     pub camera_pause_ms: u64,
     /// The camera's mean time between two frames.
     pub frame_interval_ms: u64,
-    /// How much later than usual a frame came at most, measured against the same frame at the ingestion node: what
-    /// the way added, without the camera's own stutter. Frames of before the reader's first do not count: they waited
-    /// for it to begin.
+    /// The largest extra latency of any frame between the ingestion node and the reader, relative to the median. This
+    /// excludes the camera's own jitter. Frames sent before the reader's first frame arrived are ignored, because they
+    /// were buffered.
     pub longest_delay_ms: u64,
 }
 
 impl Comparison {
-    /// Every frame once, in order, and nothing else.
+    /// Returns whether the reader received every frame exactly once, in order and intact.
     #[must_use]
     pub const fn is_perfect(&self) -> bool {
         self.lost == 0 && self.duplicated == 0 && self.out_of_order == 0 && self.foreign == 0 && self.received > 0
     }
 }
 
-/// Why two sequences say nothing about each other.
+/// The reason why two sequences cannot be compared.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CannotCompare {
-    #[error("the recording at the ingestion node holds {0} frames, too few to compare with")]
+    #[error("the reference recording at the ingestion node has only {0} frames, too few for a comparison")]
     NoTruth(usize),
-    #[error("the reader got no frame at all")]
+    #[error("the reader received no frames")]
     NothingReceived,
-    #[error("none of the {0} frames that the reader got was recorded at the ingestion node")]
+    #[error("none of the {0} frames that the reader received is in the reference recording from the ingestion node")]
     NothingInCommon(usize),
     #[error(
-        "{repeated} of {frames} pictures of the camera are repeats of another, too many to tell frames apart; \
-         give it a livelier scene"
+        "{repeated} of the camera's {frames} frames are identical to another frame, too many to tell frames \
+         apart; use a scene with more motion"
     )]
     TooMuchAlike { repeated: usize, frames: usize },
 }
 
-/// A share of repeated pictures above this makes places guesswork: one in this many.
+/// The comparison is unreliable if more than one frame in this many is a repeat.
 const REPEATS_AT_MOST_ONE_IN: usize = 10;
 
-/// How long a frame may be on its way to the reader when reading ends: frames that the camera sent after `ended` less this
-/// are not missed. Generous: a handover may hold the last frames back for the skew of two legs, and the machine may stand
-/// still. Frames before the last that came are missed whenever they were sent.
+/// Frames sent within this time before reading stopped may still be in flight, so they count as lost only if a later
+/// frame arrived. The value is generous because a handover can hold frames back for the skew between two legs, and the
+/// machine may stall.
 const IN_FLIGHT: Duration = Duration::from_secs(3);
 
-/// Holds what a reader got against what its camera sent.
+/// Compares the frames that a reader received with the frames that its camera sent.
 ///
-/// `truth` must begin before the reader does and go on until after it ended; `ended` is when reading was stopped (not
-/// when the last frame came, or a reader that was cut off would have lost nothing).
+/// `reference` must start before the reader starts and end after it stops. `ended` is the time at which reading was
+/// stopped. It must not be the time of the last frame, or a disconnected reader would appear to have lost nothing.
 ///
 /// # Errors
-/// [`CannotCompare`] when the sequences do not allow any statement.
+/// Returns [`CannotCompare`] if the sequences do not allow a meaningful comparison.
 pub fn compare(truth: &[Arrival], reader: &[Arrival], ended: Instant) -> Result<Comparison, CannotCompare> {
     if truth.len() < 2 {
         return Err(CannotCompare::NoTruth(truth.len()));
@@ -188,7 +189,7 @@ pub fn compare(truth: &[Arrival], reader: &[Arrival], ended: Instant) -> Result<
     Ok(comparison)
 }
 
-/// Where in the camera's sequence each content stands.
+/// Maps each frame hash to its positions in the camera's sequence.
 struct Places {
     by_hash: HashMap<u64, Vec<usize>>,
 }
@@ -206,11 +207,10 @@ impl Places {
         Ok(Self { by_hash })
     }
 
-    /// Gives each received frame its place; `None` for what the camera never sent.
+    /// Returns the position of each received frame in the camera's sequence, or `None` if the camera never sent it.
     ///
-    /// A picture that the camera sent once has one place. Of a repeated picture's places the one is taken that makes
-    /// the frames beside it follow each other; when none does, the next one not used yet, and else it is a repeat of
-    /// the last one used.
+    /// If the camera sent the same frame several times, the position that continues the neighbouring frames is chosen.
+    /// Failing that, the next unused position is chosen, and finally the last one.
     fn assign(&self, reader: &[Arrival]) -> Vec<Option<usize>> {
         let certain = |index: usize| -> Option<usize> {
             let places = self.by_hash.get(&reader.get(index)?.hash)?;
@@ -227,7 +227,7 @@ impl Places {
                 [only] => *only,
                 several => {
                     let after_previous = previous.map(|p| p + 1);
-                    // The next frame with only one place, if it stands right behind, says where this one is.
+                    // The next frame with a unique position, if it is close enough, determines this frame's position.
                     let before_next = (index + 1..reader.len().min(index + 8))
                         .find_map(|later| certain(later).map(|place| (place, later - index)))
                         .and_then(|(place, distance)| place.checked_sub(distance));
@@ -246,14 +246,15 @@ impl Places {
     }
 }
 
-/// The pause that is still on when reading ends counts too.
+/// Returns the longest gap between frames in milliseconds, including the gap between the last frame and `ended`.
 fn longest_pause(frames: &[Arrival], ended: Instant) -> u64 {
     let between = frames.windows(2).map(|pair| pair[1].at.saturating_duration_since(pair[0].at));
     let last = frames.last().map(|frame| ended.saturating_duration_since(frame.at));
     between.chain(last).max().unwrap_or_default().as_millis() as u64
 }
 
-/// Over the median, since clocks of reader and recording may differ by what either needs to read a frame.
+/// Returns the largest delay above the median, in milliseconds. The median removes the constant difference in how long
+/// the two readers take to read a frame.
 fn longest_delay(truth: &[Arrival], reader: &[Arrival], assigned: &[Option<usize>]) -> u64 {
     let placed = reader.iter().zip(assigned).filter_map(|(frame, place)| Some((frame.at, truth[(*place)?].at)));
     let since_first = placed.filter(|(_, there)| *there >= reader[0].at);
@@ -263,7 +264,7 @@ fn longest_delay(truth: &[Arrival], reader: &[Arrival], assigned: &[Option<usize
     (over_median / 1_000_000) as u64
 }
 
-/// `here` less `there`, which may be negative.
+/// Returns `here - there` in nanoseconds, which may be negative.
 fn nanos_between(here: Instant, there: Instant) -> i128 {
     let later = here.saturating_duration_since(there).as_nanos() as i128;
     later - there.saturating_duration_since(here).as_nanos() as i128

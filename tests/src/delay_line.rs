@@ -1,4 +1,4 @@
-//! A TCP connection on which everything comes later by a fixed time: a server that lies behind another.
+//! A TCP proxy that delays the server's data by a fixed time. Tests use it to make one server lag behind another.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
-/// Forwards connections while it lives.
+/// Forwards connections until it is dropped.
 #[derive(Debug)]
 pub struct DelayLine {
     pub address: SocketAddr,
@@ -19,10 +19,10 @@ pub struct DelayLine {
 }
 
 impl DelayLine {
-    /// Forwards from `address` to `target`; what `target` says comes `delay` later.
+    /// Forwards connections from `address` to `target`, and delays the data from `target` by `delay`.
     ///
     /// # Errors
-    /// When the address is taken.
+    /// Fails if the address is in use.
     pub async fn start(address: SocketAddr, target: SocketAddr, delay: Duration) -> Result<Self> {
         let listener = TcpListener::bind(address).await?;
         let task = tokio::spawn(async move {
@@ -46,7 +46,7 @@ impl Drop for DelayLine {
     }
 }
 
-/// Until either side ends.
+/// Forwards data until either side closes its connection.
 async fn forward(client: TcpStream, server: TcpStream, delay: Duration) {
     let (_, _) = (client.set_nodelay(true), server.set_nodelay(true));
     let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =

@@ -1,12 +1,12 @@
-//! Many planned handovers in a short time: workers that are ordered from node to node by an agent of their own, on
-//! real servers, of stamped cameras.
+//! Runs many planned handovers in a short time. Each worker reads a stamped camera from real servers, and a scripted
+//! agent tells it to move from node to node.
 //!
 //! ```text
-//!  stamped cameras --> ingestion server --> delay 0, 90, .. 450 ms --> a distribution server each --> workers
+//!  stamped cameras --> ingestion server --> delay 0, 90, .. 450 ms --> one distribution server per delay --> workers
 //! ```
 //!
-//! The delays are the skews that handovers meet. Every frame is known by its stamp, so nothing that the worker library
-//! counts takes part in the result.
+//! The delays create skew between the two legs of a handover. Every frame carries a counter, so lost and duplicated
+//! frames are detected without relying on the worker library's own statistics.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -34,33 +34,33 @@ mod seen;
 
 pub use seen::{Move, Seen, Tally};
 
-/// How far each distribution server lies behind the ingestion server.
+/// How far each distribution server lags behind the ingestion server.
 const DELAYS_MS: [u64; 6] = [0, 450, 90, 360, 180, 270];
 
-/// Pictures that a worker gets between two moves, at least; up to as many again by its own count.
+/// The minimum number of frames that a worker receives between two moves. The actual number varies up to twice this.
 const AT_REST: usize = 5;
 
-/// Cameras begin to count packets this far before the end of the numbers, each at another place, so that they wrap
+/// Each camera starts its RTP sequence numbers a different multiple of this before the wrap-around, so that they wrap
 /// while workers move.
 const BEFORE_WRAP: u16 = 1_500;
 
-/// What is to be done.
+/// The size of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan {
-    /// Cameras, with a worker each.
+    /// The number of cameras. Each has one worker.
     pub streams: usize,
-    /// Of all workers together.
+    /// The total number of moves of all workers.
     pub moves: usize,
-    /// Of each of two plain readers that reconnect at once.
+    /// The number of moves of each of the two control readers, which simply reconnect.
     pub control_moves: usize,
 }
 
-/// What came of it.
+/// The results of a run.
 #[derive(Debug)]
 pub struct Outcome {
     pub tally: Tally,
     pub moves: Vec<Move>,
-    /// What plain readers made of the same servers.
+    /// The results of the control readers on the same servers.
     pub control: Vec<Comparison>,
     pub took: Duration,
 }
@@ -70,18 +70,18 @@ struct Rig {
     nodes: Vec<SocketAddr>,
     cameras: Vec<StampedCamera>,
     addresses: Loopback,
-    // Dropped last.
+    // These fields come last so that they are dropped last.
     _lines: Vec<DelayLine>,
     _servers: Vec<Process>,
     _logs: tempfile::TempDir,
 }
 
-/// Carries out the plan.
+/// Runs the handovers in the plan.
 ///
 /// # Errors
-/// When a part does not start, a worker does not move in [`PATIENCE`], or a stream ends.
+/// Fails if a process does not start, a worker does not move within [`TIMEOUT`], or a stream ends.
 pub async fn run(binary: &ServerBinary, plan: Plan) -> Result<Outcome> {
-    // Another part of the process may have installed it; reqwest needs one.
+    // reqwest needs a crypto provider. An error only means that one is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut rig = Rig::start(binary, plan.streams).await?;
     let began = Instant::now();
@@ -144,7 +144,7 @@ fn node(number: usize) -> String {
     format!("node-{number}")
 }
 
-/// A server with RTSP and API and nothing else.
+/// Starts a media server with only RTSP and the API enabled.
 fn serve(
     binary: &ServerBinary,
     name: &str,
@@ -175,7 +175,7 @@ async fn wait_for_paths(api: SocketAddr, count: usize) -> Result<()> {
     .await
 }
 
-/// One worker: moves there and elsewhere, and is held against what its camera sent.
+/// Runs one worker, moves it repeatedly, and compares its frames with what its camera sent.
 async fn work(
     number: usize,
     left: &AtomicUsize,
@@ -217,13 +217,13 @@ async fn work(
         let until = *seen_so_far.borrow() + AT_REST + (n * 7 + number * 3) % (AT_REST + 1);
         tokio::time::timeout(PATIENCE, seen_so_far.wait_for(|now| *now >= until)).await.context("no frames")??;
         let to = (at + 1 + (n + number) % (nodes.len() - 1)) % nodes.len();
-        let leg = status.borrow().leg.clone().context("no leg delivers")?;
+        let leg = status.borrow().leg.clone().context("the worker has no active leg")?;
         let order = order(&format!("{worker}-{n}"), (at, to), nodes, (&stream, &worker), &leg);
         let ordered = Instant::now();
         agent.say(&node(at), notice(&order));
         agent.say(&node(at), EventKind::DrainMove(order));
         let other = |now: &mtxfleet_ai_client::Status| now.leg.as_ref().is_some_and(|now| *now != leg);
-        tokio::time::timeout(PATIENCE, status.wait_for(other)).await.context("no other leg")??;
+        tokio::time::timeout(PATIENCE, status.wait_for(other)).await.context("the worker did not switch to a new leg")??;
         let reported = loop {
             match agent.report().await? {
                 WorkerReport::Moved { extra_pause_ms, .. } => break Duration::from_millis(extra_pause_ms),
@@ -273,17 +273,17 @@ fn order(
     MoveOrder { drain: drain.parse().expect("valid"), node: id(from), legs }
 }
 
-/// A plain reader that is sent from node to node: it closes its connection and opens the next at once.
+/// Runs a control reader, which moves by closing its connection and immediately opening one to the next node.
 async fn plain(number: usize, moves: usize, nodes: &[SocketAddr], sent: &Sent) -> Result<Comparison> {
     let mut all = Vec::new();
     for n in 0..=moves {
         let url = format!("rtsp://{}/{}", nodes[(number + n) % nodes.len()], name(number));
         let reader = PlainReader::start(&url);
-        ensure!(reader.wait_for(4 * AT_REST, PATIENCE).await, "the control reads nothing: {:?}", reader.ended());
+        ensure!(reader.wait_for(4 * AT_REST, PATIENCE).await, "the control reader receives no frames: {:?}", reader.ended());
         all.extend(reader.stop().await.into_iter().map(Arrival::from));
     }
     let ended = Instant::now();
-    // What it can have seen last was sent by now.
+    // Wait until the camera's log certainly includes the last frame that the reader received.
     tokio::time::sleep(2 * INTERVAL).await;
     Ok(compare(&sent.pictures(), &all, ended)?)
 }

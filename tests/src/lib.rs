@@ -1,4 +1,11 @@
-//! The stand-in, the lab (a whole fleet on one machine) and the end-to-end tests.
+//! Test infrastructure for mtxfleet, the demo, and the end-to-end tests.
+//!
+//! The main parts are:
+//!
+//! - [`cluster`] runs a whole fleet on one machine.
+//! - [`mock_server`] replaces MediaMTX where the real server is not available.
+//! - [`aws_cloud`] models the AWS services that the agent uses.
+//! - [`demo`] is the program behind `make demo`.
 
 pub mod aws_cloud;
 pub mod compare;
@@ -18,7 +25,7 @@ pub mod stamped;
 pub mod standin;
 pub mod zone;
 
-/// End to end, on whole fleets.
+/// End-to-end tests that run whole fleets.
 #[cfg(test)]
 #[path = "../tests/main.rs"]
 mod fleet;

@@ -1,19 +1,19 @@
-//! Commands of the manual: of README.md and all pages below docs/.
+//! Extracts the commands from README.md and the pages under docs/, so that tests can check them.
 
 use std::path::Path;
 
-/// A command line, and the page that it stands on.
+/// A command line and the page that contains it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
     pub page: String,
     pub text: String,
 }
 
-/// Those of all blocks, and of this program in lines that are indented as one; without their comments. What goes on in the next line
-/// is one with it, and so is a loop.
+/// Returns the commands in all code blocks, and indented `mtxfleet` commands, without their comments. Continuation
+/// lines and `for` loops are joined into one command.
 ///
 /// # Panics
-/// When a page cannot be read.
+/// Panics if a page cannot be read.
 #[must_use]
 pub fn commands(root: &Path) -> Vec<Line> {
     let mut found = Vec::new();
@@ -28,7 +28,7 @@ pub fn commands(root: &Path) -> Vec<Line> {
             }
             begun += without_comment(match block {
                 Some("sh") => line,
-                // In what a terminal shows.
+                // Other blocks show terminal output, in which commands follow a prompt.
                 Some(_) => line.strip_prefix("$ ").unwrap_or_default(),
                 None if whole.starts_with("    mtxfleet ") => line,
                 None => "",
@@ -45,10 +45,10 @@ pub fn commands(root: &Path) -> Vec<Line> {
     found
 }
 
-/// What running text and tables have in backticks.
+/// Returns the inline code spans in prose and tables.
 ///
 /// # Panics
-/// When a page cannot be read.
+/// Panics if a page cannot be read.
 #[must_use]
 pub fn mentioned(root: &Path) -> Vec<Line> {
     let mut found = Vec::new();
@@ -67,11 +67,11 @@ pub fn mentioned(root: &Path) -> Vec<Line> {
     found
 }
 
-/// Paths from the project's folder.
+/// Returns the paths of all pages, relative to the repository root.
 fn pages(root: &Path) -> Vec<String> {
     let (mut pages, mut folders) = (vec!["README.md".to_owned()], vec!["docs".to_owned()]);
     while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(root.join(&folder)).expect("there") {
+        for entry in std::fs::read_dir(root.join(&folder)).expect("it exists") {
             let path = format!("{folder}/{}", entry.expect("readable").file_name().to_string_lossy());
             if root.join(&path).is_dir() {
                 folders.push(path);

@@ -1,18 +1,18 @@
-//! What a run of the tests says at its end: which server it ran on, and what was skipped.
+//! Collects the notes that `make test` prints at the end: which server the tests ran against, and what was skipped.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
 
-/// File that `make test` collects notes in.
+/// This environment variable names the file in which `make test` collects notes.
 pub const NOTES_FILE: &str = "MTXFLEET_TEST_NOTES";
 
-/// Says that tests ran on this, such as `drain tests on mediamtx v1.20.1`. Shown at the end of `make test`, once
-/// however often it is said.
+/// Records what the tests ran against, such as `drain tests on mediamtx v1.20.1`. `make test` prints each distinct note
+/// once.
 pub fn ran(what: &str) {
     note(&format!("ran:     {what}"));
 }
 
-/// Says that something was not tested, and why.
+/// Records that something was not tested, and why.
 pub fn skipped(what: &str, why: &str) {
     note(&format!("skipped: {what}: {why}"));
 }
@@ -20,13 +20,13 @@ pub fn skipped(what: &str, why: &str) {
 fn note(line: &str) {
     eprintln!("{line}");
     let Some(path) = std::env::var_os(NOTES_FILE) else { return };
-    // One write of one line: test processes may append at the same time.
+    // Write the line in one call, because several test processes may append at the same time.
     let written = OpenOptions::new()
         .create(true)
         .append(true)
         .open(&path)
         .and_then(|mut f| f.write_all(format!("{line}\n").as_bytes()));
     if let Err(error) = written {
-        eprintln!("cannot note this in {}: {error}", path.display());
+        eprintln!("cannot write the note to {}: {error}", path.display());
     }
 }

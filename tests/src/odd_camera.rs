@@ -1,5 +1,5 @@
-//! Cameras with odd habits, as real ones have them. Each picture carries its number, so that whoever reads them, and whoever
-//! looks into a recording, knows what came.
+//! Synthetic cameras with the quirks of real ones. Each frame contains its own number, so tests can tell which frames a
+//! reader or a recording has.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -18,38 +18,38 @@ use crate::plain_reader::VideoCodec;
 use crate::publisher::{Packetiser, Publisher};
 use crate::stamped::{INTERVAL, Kind, SLICE, Sent, TICKS, fragments, picture};
 
-/// Of a payload: what fits into a packet on any network.
+/// A payload size that fits into one packet on any network.
 const SHORT: usize = 1_300;
-/// More than MediaMTX passes on: it cuts such packets anew.
+/// A payload size above MediaMTX's limit, which makes it repacketize the stream.
 const LONG: usize = 4_000;
 
 const THREE_HOURS: u32 = 3 * 3600 * 90_000;
 
-/// A camera that is cut off connects again after this long.
+/// How long a disconnected camera waits before it reconnects.
 const AWAY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Habit {
     None,
-    /// Its clock counts so many ticks from one picture to the next, and not 3,600.
+    /// The RTP clock advances by this many ticks per frame instead of 3,600.
     Clock(u32),
-    /// Nothing for so long, then all of it at once.
+    /// The camera sends nothing for this long, and then all pending frames at once.
     Bursts(Duration),
-    /// Every fiftieth picture has the time of three hours later.
+    /// Every fiftieth frame has a timestamp that is three hours ahead.
     OddStamps,
-    /// The same sixteen pictures again and again, byte for byte.
+    /// The same sixteen frames repeat byte for byte.
     StillScene,
-    /// Packets longer than an Ethernet frame.
+    /// Packets are larger than an Ethernet frame.
     LongPackets,
-    /// Pictures five times as large, so that there are 2 Mbit/s. [`numbered`] does not find them.
+    /// Frames are five times as large, for 2 Mbit/s. [`numbered`] cannot find them in a recording.
     LargePictures,
-    /// Five pictures a second, so that hundreds of cameras fit into one machine.
+    /// The camera sends five frames per second, so that hundreds of cameras fit on one machine.
     FewPictures,
-    /// A keyframe in so many pictures, and not in 25.
+    /// The keyframe interval is this many frames instead of 25.
     Gop(u64),
 }
 
-/// Publishes H.264, and connects again whenever it is cut off; what it films meanwhile nobody gets. Dropped, it ends.
+/// A camera that publishes H.264 and reconnects after a disconnect. Dropping it stops it.
 #[derive(Debug)]
 pub struct OddCamera {
     pub sent: Arc<Sent>,
@@ -59,10 +59,10 @@ pub struct OddCamera {
 }
 
 impl OddCamera {
-    /// To `rtsp://SERVER/PATH`.
+    /// Starts publishing to `rtsp://SERVER/PATH`.
     ///
     /// # Errors
-    /// When the server does not take it.
+    /// Fails if the server rejects the stream.
     pub async fn start(server: SocketAddr, path: &str, habit: Habit) -> Result<Self> {
         let first = connect(server, path).await?;
         let (sent, restarts) = (Arc::<Sent>::default(), Arc::<AtomicU64>::default());
@@ -93,13 +93,13 @@ impl OddCamera {
         Ok(Self { sent, restarts, ends, task })
     }
 
-    /// How often its connection has ended.
+    /// Returns how often the camera has been disconnected.
     #[must_use]
     pub fn times_cut_off(&self) -> u64 {
         self.ends.load(Ordering::Relaxed)
     }
 
-    /// Cuts its connection, and is back after a fifth of a second.
+    /// Closes the connection and reconnects after 200 ms.
     pub fn restart(&self) {
         self.restarts.fetch_add(1, Ordering::Relaxed);
     }
@@ -119,7 +119,7 @@ async fn connect(server: SocketAddr, path: &str) -> Result<Publisher> {
 struct Film {
     habit: Habit,
     began: Instant,
-    /// Of the next picture.
+    /// The number of the next frame.
     number: u64,
     packetiser: Packetiser,
 }
@@ -129,7 +129,7 @@ impl Film {
         Self { habit, began: Instant::now(), number: 0, packetiser: packetiser(0) }
     }
 
-    /// The next picture when it is due: its hash, and its packets.
+    /// Waits until the next frame is due, and returns its hash and packets.
     async fn next(&mut self) -> (u64, Vec<Bytes>) {
         let mut due = INTERVAL * self.number as u32;
         if let Habit::Bursts(pause) = self.habit {
@@ -155,7 +155,7 @@ impl Film {
         (hash(&nal), packets)
     }
 
-    /// Goes on at a keyframe, now, with a new SSRC, as a camera does that was started again.
+    /// Resumes immediately with a keyframe and a new SSRC, like a camera that has restarted.
     fn restart(&mut self) {
         self.number = self.number.next_multiple_of(if let Habit::Gop(pictures) = self.habit { pictures } else { 25 });
         self.began = Instant::now().checked_sub(INTERVAL * self.number as u32).unwrap_or(self.began);
@@ -167,8 +167,8 @@ fn packetiser(ssrc: u32) -> Packetiser {
     Packetiser { payload_type: 96, sequence: 65_000, ssrc }
 }
 
-/// As an encoder sends a scene in which nothing moves: its pictures differ in `frame_num` alone, which wraps, and keyframes in
-/// `idr_pic_id`.
+/// Maps a frame number to its content in a static scene. An encoder's frames then differ only in `frame_num`, which
+/// wraps, and its keyframes only in `idr_pic_id`.
 const fn still(number: u64) -> u64 {
     match number % 25 {
         0 => 25 * (number / 25 % 2),
@@ -180,11 +180,11 @@ fn hash(nal: &[u8]) -> u64 {
     vcl_hash_annex_b(VideoCodec::H264, &[&[0, 0, 1][..], nal].concat()).unwrap_or_default()
 }
 
-/// Adds the pictures that recordings in a folder hold, as `read` finds them in a file, by their hashes. Files that have not changed
-/// since `after` are left out.
+/// Adds to `found` the hashes of the frames in a directory of recordings, using `read` to parse each file. Files last
+/// modified before `after` are skipped.
 ///
 /// # Errors
-/// When the folder or a file cannot be read, or there is no picture.
+/// Fails if the directory or a file cannot be read, or no frames are found.
 pub fn recorded(
     folder: &Path,
     after: SystemTime,
@@ -196,28 +196,29 @@ pub fn recorded(
         if entry.metadata().and_then(|metadata| metadata.modified()).is_ok_and(|changed| changed >= after) {
             match read(&entry.path()) {
                 Ok(pictures) => found.extend(pictures),
-                // MediaMTX deletes old ones meanwhile.
+                // MediaMTX may delete old segments at any time.
                 Err(_) if !entry.path().exists() => {}
                 Err(error) => return Err(error),
             }
         }
     }
-    ensure!(!found.is_empty(), "{} holds no picture", folder.display());
+    ensure!(!found.is_empty(), "{} contains no frames", folder.display());
     Ok(())
 }
 
-/// The pictures of an [`OddCamera`] in a file. They are looked for byte by byte: nobody's parser takes part.
+/// Returns the hashes of a [`QuirkyCamera`]'s frames in a file. It scans the raw bytes, so the result does not depend
+/// on an MP4 parser.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the file cannot be read.
 pub fn numbered(file: &Path) -> Result<Vec<u64>> {
     Ok(pictures_in(&std::fs::read(file)?).collect())
 }
 
-/// Those of any H.264 camera, by ffmpeg.
+/// Returns the hashes of the frames in any H.264 recording, extracted with ffmpeg.
 ///
 /// # Errors
-/// When ffmpeg cannot be run.
+/// Fails if ffmpeg cannot be started.
 pub fn encoded(file: &Path) -> Result<Vec<u64>> {
     let mut ffmpeg = std::process::Command::new(programs::find("ffmpeg")?);
     ffmpeg.args(["-v", "error", "-nostdin", "-i"]).arg(file);
@@ -225,7 +226,7 @@ pub fn encoded(file: &Path) -> Result<Vec<u64>> {
     Ok(vcl_hashes_annex_b(VideoCodec::H264, &ffmpeg.output()?.stdout))
 }
 
-/// NAL units behind their length, as MP4 has them, that are whole pictures of such a camera.
+/// Finds the length-prefixed NAL units in MP4 data that are complete frames of a [`QuirkyCamera`].
 fn pictures_in(file: &[u8]) -> impl Iterator<Item = u64> {
     let slices = file.windows(6).enumerate().filter(|(_, bytes)| matches!(bytes[4], 0x41 | 0x65) && bytes[5] == SLICE);
     slices.filter_map(|(at, bytes)| {

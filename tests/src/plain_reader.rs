@@ -1,7 +1,7 @@
-//! A plain RTSP reader, independent of the stitch: what it saw is the ground truth for tests and the demo.
+//! A plain RTSP reader that shares no code with the stitch. Tests and the demo use its output as their reference.
 //!
-//! It reads one URL once, over TCP, into memory, until the server ends the stream or [`Reader::stop`] is called. It
-//! does not reconnect. [`PlainReader`] keeps the video frames by content, [`PacketReader`] the RTP packets of every
+//! It reads one URL over TCP into memory until the server ends the stream or [`Reader::stop`] is called, and does not
+//! reconnect. [`PlainReader`] records a hash of each video frame. [`PacketReader`] records the RTP packets of every
 //! track.
 
 use std::{
@@ -21,34 +21,34 @@ use retina::{
 use tokio::{sync::watch, task::JoinHandle};
 use url::Url;
 
-/// Longer than MediaMTX holds a reader of a path whose source does not start (10 s).
+/// Longer than the 10 s for which MediaMTX keeps a reader waiting for a source that does not start.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Packets in a row that cannot be put together to frames. MediaMTX starts a pulled stream with `useAbsoluteTimestamp`
-/// in the middle of an access unit, which has a few hundred packets at most.
+/// The maximum number of consecutive packets that may fail to form a frame. With `useAbsoluteTimestamp`, MediaMTX
+/// starts a pulled stream in the middle of an access unit, which has at most a few hundred packets.
 const MAX_DAMAGED_PACKETS: usize = 1_000;
 
-/// Reads the video track, frame by frame. A frame of which not all is received is left out, and so is the one after it,
-/// which may be the damaged one's rest.
+/// Reads the frames of the video track. An incomplete frame is skipped, and so is the next one, which may be its
+/// remainder.
 pub type PlainReader = Reader<SeenFrame>;
 
-/// Reads every track, packet by packet.
+/// Reads the packets of every track.
 pub type PacketReader = Reader<SeenPacket>;
 
-/// One access unit of the video track, in the order received.
+/// One received access unit of the video track.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SeenFrame {
-    /// [`vcl_hash`] of the access unit: the same wherever the same picture is read.
+    /// The [`vcl_hash`] of the access unit, which is the same at every reader.
     pub hash: u64,
-    /// As sent (the low 32 bits), in units of 1/90,000 s.
+    /// The low 32 bits of the RTP timestamp, in units of 1/90,000 s.
     pub rtp_timestamp: u32,
-    /// When the whole frame was here.
+    /// When the last packet of the frame arrived.
     pub at: Instant,
-    /// Decodable without any other frame.
+    /// Whether the frame can be decoded on its own.
     pub keyframe: bool,
 }
 
-/// One RTP packet, in the order received.
+/// One received RTP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SeenPacket {
     /// Index of the track in the SDP.
@@ -59,15 +59,15 @@ pub struct SeenPacket {
     pub rtp_timestamp: u32,
     /// RTP marker bit.
     pub marker: bool,
-    /// RTP synchronisation source: one per server and track.
+    /// The RTP synchronisation source, which differs for each server and track.
     pub ssrc: u32,
     /// [`payload_hash`] of the payload.
     pub payload_hash: u64,
-    /// When it was here.
+    /// When the packet arrived.
     pub at: Instant,
 }
 
-/// A reading task, and what it has seen so far. Dropped, it stops.
+/// A background task that reads a stream, and the items it has received. Dropping it stops the task.
 #[derive(Debug)]
 pub struct Reader<T> {
     seen: Arc<Mutex<Vec<T>>>,
@@ -82,63 +82,63 @@ struct Progress {
     sender_report: bool,
 }
 
-/// What a reading task writes to.
+/// The state that the reading task writes to.
 struct Sink<T> {
     seen: Arc<Mutex<Vec<T>>>,
     progress: watch::Sender<Progress>,
 }
 
 impl Reader<SeenFrame> {
-    /// Starts to read the video track of `url` (`rtsp://[user:password@]host:port/path[?query]`). Needs a tokio
-    /// runtime; what fails is told by [`Reader::ended`].
+    /// Starts reading the video track of `url` (`rtsp://[user:password@]host:port/path[?query]`). Must be called within
+    /// a tokio runtime. [`Reader::ended`] reports any failure.
     pub fn start(url: &str) -> Self {
         let url = url.to_owned();
         Self::spawn(|sink| async move { read_frames(&url, &sink).await })
     }
 
-    /// The frames seen so far, in the order received.
+    /// Returns the frames received so far, in order of arrival.
     pub fn frames(&self) -> Vec<SeenFrame> {
         self.seen()
     }
 }
 
 impl Reader<SeenPacket> {
-    /// Starts to read the packets of all tracks of `url`. Needs a tokio runtime.
+    /// Starts reading the packets of all tracks of `url`. Must be called within a tokio runtime.
     pub fn start_packets(url: &str) -> Self {
         let url = url.to_owned();
         Self::spawn(|sink| async move { read_packets(&url, &sink).await })
     }
 
-    /// The packets seen so far, in the order received.
+    /// Returns the packets received so far, in order of arrival.
     pub fn packets(&self) -> Vec<SeenPacket> {
         self.seen()
     }
 
-    /// Waits until the server has sent wall time (an RTCP sender report). False when it ended first, or took longer
-    /// than `within`.
+    /// Waits for an RTCP sender report, which carries the wall-clock time. Returns `false` if reading ends first or
+    /// `within` passes.
     pub async fn wait_for_sender_report(&self, within: Duration) -> bool {
         self.wait(within, |progress| progress.sender_report).await
     }
 }
 
 impl<T: Clone + Send + 'static> Reader<T> {
-    /// Why reading has ended; `None` while it goes on. An end of the stream by the server counts as an end, too.
+    /// Returns why reading ended, including a normal end of the stream, or `None` while it continues.
     pub fn ended(&self) -> Option<String> {
         self.progress.borrow().ended.clone()
     }
 
-    /// Waits until `count` items were seen in all. False when reading ended first, or took longer than `within`.
+    /// Waits until `count` items have been received in total. Returns `false` if reading ends first or `within` passes.
     pub async fn wait_for(&self, count: usize, within: Duration) -> bool {
         self.wait(within, |progress| progress.count >= count).await
     }
 
-    /// Waits until reading has ended, and says why. `None` when it goes on after `within`.
+    /// Waits until reading ends and returns the reason, or `None` if it is still running after `within`.
     pub async fn wait_for_end(&self, within: Duration) -> Option<String> {
         self.wait(within, |progress| progress.ended.is_some()).await;
         self.ended()
     }
 
-    /// Closes the connection, and gives what was seen.
+    /// Closes the connection and returns everything received.
     pub async fn stop(mut self) -> Vec<T> {
         self.task.abort();
         let _ = (&mut self.task).await;
@@ -202,7 +202,8 @@ async fn read_frames(url: &str, sink: &Sink<SeenFrame>) -> anyhow::Result<()> {
         let frame = match item {
             Ok(CodecItem::VideoFrame(frame)) => frame,
             Ok(_) => continue,
-            // A connection that failed stays so, and fails again; a reader that joined within an access unit goes on.
+            // A failed connection keeps returning errors and reaches the limit. A reader that joined in the middle of
+            // an access unit recovers.
             Err(error) if damaged < MAX_DAMAGED_PACKETS => {
                 damaged += 1;
                 last_error = Some(error);
@@ -212,10 +213,10 @@ async fn read_frames(url: &str, sink: &Sink<SeenFrame>) -> anyhow::Result<()> {
         };
         damaged = 0;
         if last_error.take().is_some() {
-            // What may be left of the damaged one.
+            // This frame may be the remainder of the damaged one.
             continue;
         }
-        // A unit without a picture (parameter sets alone) is no frame.
+        // An access unit with only parameter sets is not a frame.
         let Some(hash) = vcl_hash(codec, frame.data()) else { continue };
         sink.push(SeenFrame {
             hash,
@@ -261,7 +262,7 @@ async fn open(url: &str, video_only: bool) -> anyhow::Result<(Session<Playing>, 
         username: url.username().to_owned(),
         password: url.password().unwrap_or_default().to_owned(),
     });
-    // retina refuses URLs that hold credentials.
+    // retina rejects URLs that contain credentials.
     if url.set_username("").is_err() || url.set_password(None).is_err() {
         bail!("{url} cannot be read: expected rtsp://host:port/path");
     }
@@ -284,7 +285,7 @@ async fn open(url: &str, video_only: bool) -> anyhow::Result<(Session<Playing>, 
     tokio::time::timeout(OPEN_TIMEOUT, opening).await.context("no answer within 15 s")?
 }
 
-/// The two video codecs whose frames are told apart by content.
+/// The video codecs whose frames can be hashed and compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VideoCodec {
     /// ITU-T H.264.
@@ -301,10 +302,10 @@ fn codec(stream: &retina::client::Stream) -> Option<VideoCodec> {
     }
 }
 
-/// FNV-1a over the slices (VCL NAL units) of an access unit given as NAL units, each behind its length of four bytes.
-/// `None` when there is no slice.
+/// Hashes the slices (VCL NAL units) of an access unit with FNV-1a. Each NAL unit must have a four-byte length prefix.
+/// Returns `None` if there is no slice.
 ///
-/// Parameter sets, delimiters and SEI are left out, since a server may add or drop them.
+/// Parameter sets, delimiters and SEI are excluded, because a server may add or drop them.
 pub fn vcl_hash(codec: VideoCodec, length_prefixed: &[u8]) -> Option<u64> {
     let mut rest = length_prefixed;
     let mut hash = None;
@@ -332,7 +333,7 @@ pub fn payload_hash(payload: &[u8]) -> u64 {
     fnv1a(FNV_OFFSET, payload)
 }
 
-/// Fowler-Noll-Vo 1a, 64 bits: quick without optimisation, which cryptographic hashes are not.
+/// The 64-bit Fowler-Noll-Vo 1a hash. Unlike cryptographic hashes, it is fast in unoptimised builds.
 fn fnv1a(seed: u64, data: &[u8]) -> u64 {
     data.iter().fold(seed, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }

@@ -1,4 +1,4 @@
-//! A publisher of packets made by the test itself: RTSP over TCP (ANNOUNCE, SETUP, RECORD), and nothing else.
+//! A minimal RTSP publisher (ANNOUNCE, SETUP and RECORD over TCP) that sends packets built by the test.
 
 use std::net::SocketAddr;
 
@@ -9,18 +9,18 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::task::JoinHandle;
 
-/// One media, as the SDP describes it (RFC 8866 section 5.14).
+/// One SDP media description (RFC 8866, section 5.14).
 #[derive(Debug, Clone)]
 pub struct Media {
-    /// `video`, `audio`, `application`.
+    /// The media type: `video`, `audio` or `application`.
     pub media: &'static str,
     pub payload_type: u8,
-    /// `H264/90000`; `None` for a static payload type.
+    /// The encoding, such as `H264/90000`, or `None` for a static payload type.
     pub rtpmap: Option<&'static str>,
     pub fmtp: Option<&'static str>,
 }
 
-/// The SDP of these medias; track `n` has the control `streamid=n`.
+/// Builds an SDP for these tracks. Track `n` has the control attribute `streamid=n`.
 #[must_use]
 pub fn sdp(medias: &[Media]) -> String {
     let mut text = String::from("v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=a test\r\nc=IN IP4 0.0.0.0\r\nt=0 0\r\n");
@@ -33,11 +33,11 @@ pub fn sdp(medias: &[Media]) -> String {
     text
 }
 
-/// Makes the RTP packets of one track (RFC 3550 section 5.1).
+/// Builds the RTP packets of one track (RFC 3550, section 5.1).
 #[derive(Debug, Clone)]
 pub struct Packetiser {
     pub payload_type: u8,
-    /// Of the next packet.
+    /// The sequence number of the next packet.
     pub sequence: u16,
     pub ssrc: u32,
 }
@@ -55,11 +55,11 @@ impl Packetiser {
     }
 }
 
-/// A connection that records. Dropped, it ends.
+/// An RTSP session in RECORD mode. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct Publisher {
     writer: OwnedWriteHalf,
-    /// Takes what the server says: receiver reports.
+    /// Reads and discards the server's RTCP receiver reports.
     reading: JoinHandle<()>,
 }
 
@@ -67,7 +67,7 @@ impl Publisher {
     /// Publishes to `rtsp://SERVER/PATH`.
     ///
     /// # Errors
-    /// When the server cannot be reached, or refuses.
+    /// Fails if the server is unreachable or rejects the stream.
     pub async fn start(server: SocketAddr, path: &str, medias: &[Media]) -> Result<Self> {
         let mut socket = TcpStream::connect(server).await.context("the server cannot be reached")?;
         socket.set_nodelay(true)?;
@@ -94,7 +94,7 @@ impl Publisher {
     /// Sends RTP packets of one track.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// Fails if the connection is closed.
     pub async fn send<'a>(&mut self, track: usize, packets: impl IntoIterator<Item = &'a Bytes>) -> Result<()> {
         let mut out = BytesMut::new();
         for packet in packets {
@@ -112,14 +112,14 @@ impl Drop for Publisher {
     }
 }
 
-/// Sends a request and gives the head of its answer, which must be 200.
+/// Sends a request and returns the response header. Any status other than 200 is an error.
 async fn call(socket: &mut TcpStream, sequence: usize, method: &str, url: &str, rest: &str) -> Result<String> {
     let request = format!("{method} {url} RTSP/1.0\r\nCSeq: {sequence}\r\n{rest}");
     socket.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
     while !answer.ends_with(b"\r\n\r\n") {
-        ensure!(answer.len() < 10_000, "{method}: the answer has no end");
-        answer.push(socket.read_u8().await.with_context(|| format!("{method}: no answer"))?);
+        ensure!(answer.len() < 10_000, "{method}: the response header is too long");
+        answer.push(socket.read_u8().await.with_context(|| format!("{method}: no response"))?);
     }
     let answer = String::from_utf8_lossy(&answer).into_owned();
     ensure!(answer.starts_with("RTSP/1.0 200 "), "{method} {url}: {answer}");

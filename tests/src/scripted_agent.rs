@@ -1,4 +1,5 @@
-//! The HTTP side of an agent, which says what the test tells it to and keeps what workers report.
+//! A mock of the agent's HTTP API for worker tests. It sends the events that the test supplies, and collects the
+//! workers' reports.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -24,28 +25,28 @@ use tokio::task::JoinHandle;
 use crate::lab::address::Loopback;
 use crate::lab::wait::{PATIENCE, wait_for};
 
-/// What workers must show to report.
+/// The bearer token that workers must send with their reports.
 pub const TOKEN: &str = "a-worker-token";
 
-/// The notice that comes before an order.
+/// Returns the drain notice that precedes this move command.
 pub fn notice(order: &MoveOrder) -> EventKind {
     let MoveOrder { drain, node, legs } = order.clone();
     EventKind::DrainNotice(DrainNotice { drain, node, deadline: UnixMillis(u64::MAX), legs })
 }
 
-/// A node that drained serves again.
+/// Returns the event for a draining node that is back in service.
 pub fn back() -> EventKind {
     EventKind::NodeStateChanged { from: NodeState::Draining, to: NodeState::Active, why: "drained in a test".into() }
 }
 
-/// An event with an id of its own.
+/// Wraps `what` in an event with a unique ID.
 pub fn event(node: &str, what: EventKind) -> FleetEvent {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let id = EventId::new(format!("event-{}", LAST.fetch_add(1, Ordering::Relaxed))).expect("valid");
     FleetEvent { schema: SCHEMA, id, at: UnixMillis(0), node: NodeId::new(node).expect("valid"), what }
 }
 
-/// Events out, reports in.
+/// A mock agent that sends events to workers and receives their reports.
 #[derive(Debug)]
 pub struct Agent {
     pub url: String,
@@ -59,7 +60,7 @@ pub struct Agent {
     task: JoinHandle<()>,
 }
 
-/// Addresses of the RTSP servers of distribution nodes that the agent knows.
+/// The RTSP addresses of the distribution nodes that the agent lists as members.
 type Members = Arc<Mutex<Vec<String>>>;
 
 #[derive(Clone)]
@@ -74,7 +75,7 @@ struct AgentState {
 
 impl Agent {
     /// # Errors
-    /// When no port can be had.
+    /// Fails if no port can be bound.
     pub async fn start(addresses: &mut Loopback) -> Result<Self> {
         let address = addresses.port()?;
         let listener = TcpListener::bind(address).await?;
@@ -99,27 +100,28 @@ impl Agent {
         Ok(Self { url, events, reports, listeners, refused, members, is_full, last: None, task })
     }
 
-    /// Otherwise nobody hears events of it any more, as where too many listen. All else is answered.
+    /// If `accept` is false, closes all event streams and rejects new ones, like an agent with too many listeners.
+    /// Other routes keep working.
     pub fn take_listeners(&self, takes: bool) {
         self.is_full.send_replace(!takes);
     }
 
-    /// From now on these are all members of its fleet, by the addresses of their RTSP servers.
+    /// Replaces the member list with nodes at these RTSP addresses.
     pub fn know(&self, members: impl Iterator<Item = String>) {
         *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members.collect();
     }
 
     /// # Errors
-    /// When they have not come in [`PATIENCE`].
+    /// Fails if fewer than `count` workers have subscribed to events within [`TIMEOUT`].
     pub async fn wait_for_listeners(&self, count: u32) -> Result<()> {
-        wait_for("workers at the agent's events", PATIENCE, async || {
+        wait_for("workers to subscribe to the agent's events", PATIENCE, async || {
             let now = self.listeners.load(Ordering::Relaxed);
             if now >= count { Ok(()) } else { Err(format!("{now} of {count}")) }
         })
         .await
     }
 
-    /// Reports without the right token, so far.
+    /// Returns the number of reports rejected for a missing or wrong token.
     pub fn refused(&self) -> u32 {
         self.refused.load(Ordering::Relaxed)
     }
@@ -128,10 +130,11 @@ impl Agent {
         let _ = self.events.send(event(node, what));
     }
 
-    /// The next report. One that a worker sends again, since the answer took too long, is none.
+    /// Returns the next report. A repeat of the previous report, which a worker sends after a slow response, is
+    /// skipped.
     ///
     /// # Errors
-    /// When none comes in [`PATIENCE`].
+    /// Fails if no report arrives within [`TIMEOUT`].
     pub async fn report(&mut self) -> Result<WorkerReport> {
         loop {
             let report = tokio::time::timeout(PATIENCE, self.reports.recv()).await;

@@ -1,4 +1,5 @@
-//! An RTSP server over TCP that plays what a test makes up: a camera that misbehaves, or one that never comes.
+//! An RTSP server over TCP that sends packets supplied by the test. It simulates a camera that misbehaves or never
+//! responds.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,16 +15,16 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use crate::publisher::{Media, sdp};
 
-/// What the server does with who connects.
+/// How the server treats each connection.
 #[derive(Debug, Clone)]
 pub enum Script {
-    /// Takes connections and never says a word.
+    /// Accepts the connection and never responds.
     Mute,
-    /// Plays these medias. [`ScriptedServer::send`] gives packets to all who play then.
+    /// Serves these tracks. [`ScriptedServer::send`] sends packets to all clients that are playing.
     Plays(Vec<Media>),
 }
 
-/// The server. Dropped, it ends.
+/// The running server. Dropping it stops it.
 #[derive(Debug)]
 pub struct ScriptedServer {
     pub address: SocketAddr,
@@ -33,7 +34,7 @@ pub struct ScriptedServer {
 
 impl ScriptedServer {
     /// # Errors
-    /// When the address is taken.
+    /// Fails if the address is in use.
     pub async fn start(address: SocketAddr, script: Script) -> Result<Self> {
         let listener = TcpListener::bind(address).await?;
         let packets = broadcast::Sender::new(4096);
@@ -55,7 +56,7 @@ impl ScriptedServer {
         Ok(Self { address, packets, task })
     }
 
-    /// Sends an RTP packet of a track to everybody who plays.
+    /// Sends an RTP packet on a track to every client that is playing.
     pub fn send(&self, track: usize, packet: &Bytes) {
         let _ = self.packets.send((track, packet.clone()));
     }
@@ -87,7 +88,7 @@ async fn play(socket: TcpStream, medias: &[Media], packets: &broadcast::Sender<(
             "SETUP" => (format!("Transport: {}\r\n", header("Transport:").context("no Transport")?), String::new()),
             _ => (String::new(), String::new()),
         };
-        // Before the answer, so that no packet sent after it is missed.
+        // Subscribe before responding, so that no packet sent after the response is missed.
         let mut subscribed = (method == "PLAY").then(|| packets.subscribe());
         let length = body.len();
         let answer = format!(
@@ -116,7 +117,8 @@ async fn hand_on(mut packets: broadcast::Receiver<(usize, Bytes)>, writer: Arc<M
     }
 }
 
-/// The next request's head; RTCP of the reader is passed over. `None` at the end, and after a long silence.
+/// Reads the header of the next request, skipping the client's interleaved RTCP. Returns `None` if the connection
+/// closes or is idle for two minutes.
 async fn request(reader: &mut BufReader<tokio::net::tcp::OwnedReadHalf>) -> Result<Option<String>> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {

@@ -1,15 +1,16 @@
-//! Finds the media server that tests and the demo run: the real MediaMTX where there is one, else the stand-in.
+//! Finds the media server for tests and the demo. This is the real MediaMTX if it is available, and otherwise the mock
+//! server.
 //!
-//! Looked for in this order:
+//! The search order is:
 //!
-//! 1. `$MEDIAMTX_BIN`, the path of an executable;
-//! 2. `mediamtx` on `PATH`;
-//! 3. the official release [`RELEASE`], downloaded once into `~/.cache/mtxfleet/` (`$XDG_CACHE_HOME` is respected).
-//!    Set `MTXFLEET_NO_DOWNLOAD` to skip this step;
-//! 4. `mtxfleet-standin`, beside the running executable, with a notice on stderr.
+//! 1. The executable named by `$MEDIAMTX_BIN`.
+//! 2. `mediamtx` on `PATH`.
+//! 3. The official release [`RELEASE`], downloaded once into `~/.cache/mtxfleet/` or under `$XDG_CACHE_HOME`. Set
+//!    `MTXFLEET_NO_DOWNLOAD` to skip this step.
+//! 4. The mock server `mtxfleet-standin` next to the running executable, with a notice on standard error.
 //!
-//! The download is checked against `checksums.sha256` of the same release, both fetched over HTTPS from the project's
-//! GitHub releases. That detects a damaged or swapped archive, not a release that was replaced as a whole.
+//! The download is verified against the release's `checksums.sha256`. Both files come from MediaMTX's GitHub releases
+//! over HTTPS. This detects a corrupted or swapped archive, but not a release that was replaced entirely.
 
 use std::{
     env, fmt, fs,
@@ -21,13 +22,13 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use sha2::{Digest, Sha256};
 
-/// The MediaMTX release that the project is tested with, and that is downloaded where none is installed.
+/// The MediaMTX release that the project is tested with. It is downloaded if MediaMTX is not installed.
 pub const RELEASE: &str = "v1.20.1";
 
 const RELEASES_URL: &str = "https://github.com/bluenviron/mediamtx/releases/download";
-/// Short, so that a machine without a way out loses little time before it falls back.
+/// Short, so that a machine without internet access falls back to the mock server quickly.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The archive has about 30 MB.
+/// The archive is about 30 MB.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 const LARGEST_ARCHIVE: u64 = 200 * 1024 * 1024;
 
@@ -36,11 +37,11 @@ const LARGEST_ARCHIVE: u64 = 200 * 1024 * 1024;
 pub struct ServerBinary {
     /// The executable.
     pub path: PathBuf,
-    /// What it is.
+    /// Whether this is the real server or the mock.
     pub kind: ServerKind,
 }
 
-/// What a [`ServerBinary`] is. Displayed as `mediamtx v1.20.1` or `stand-in`.
+/// The kind of a [`ServerBinary`]. It is displayed as `mediamtx v1.20.1`, or as `stand-in` for the mock server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServerKind {
     /// MediaMTX itself.
@@ -48,7 +49,7 @@ pub enum ServerKind {
         /// As printed by `mediamtx --version`, e.g. `v1.20.1`.
         version: String,
     },
-    /// `mtxfleet-standin`, built from this crate.
+    /// The mock server `mtxfleet-standin`, built from this crate.
     StandIn,
 }
 
@@ -61,34 +62,34 @@ impl fmt::Display for ServerKind {
     }
 }
 
-/// The real server where one can be had, else the stand-in.
+/// Returns the real server if it is available, and otherwise the mock server.
 ///
-/// Blocks while a release is downloaded (at most two minutes, and three seconds where there is no way out).
+/// This blocks while a release is downloaded: for up to two minutes, or three seconds without internet access.
 ///
 /// # Errors
 ///
-/// When `$MEDIAMTX_BIN` is set and does not work (an explicit choice is never silently replaced), or when there is
-/// neither a real server nor a built stand-in.
+/// Fails if `$MEDIAMTX_BIN` is set but does not work, because an explicit choice is never replaced silently. Also fails
+/// if there is no real server and the mock server has not been built.
 pub fn find() -> anyhow::Result<ServerBinary> {
     match find_real()? {
         Ok(found) => Ok(found),
         Err(reasons) => {
             let found = find_stand_in()?;
-            eprintln!("NOTICE: no MediaMTX found, the stand-in {} is used instead:", found.path.display());
+            eprintln!("NOTICE: MediaMTX was not found, so the mock server {} is used instead:", found.path.display());
             for reason in reasons {
                 eprintln!("NOTICE:   {reason}");
             }
-            eprintln!("NOTICE: set MEDIAMTX_BIN or install mediamtx to run the real server.");
+            eprintln!("NOTICE: to use the real server, install mediamtx or set MEDIAMTX_BIN.");
             Ok(found)
         }
     }
 }
 
-/// The real MediaMTX, or, in the inner `Err`, why each place did not have it.
+/// Returns the real MediaMTX. The inner `Err` lists why each step of the search failed.
 ///
 /// # Errors
 ///
-/// When `$MEDIAMTX_BIN` is set and does not work.
+/// Fails if `$MEDIAMTX_BIN` is set but does not work.
 pub fn find_real() -> anyhow::Result<Result<ServerBinary, Vec<String>>> {
     if let Some(path) = env::var_os("MEDIAMTX_BIN") {
         let found = real(Path::new(&path))
@@ -106,20 +107,20 @@ pub fn find_real() -> anyhow::Result<Result<ServerBinary, Vec<String>>> {
     }
     match downloaded() {
         Ok(found) => return Ok(Ok(found)),
-        // The root alone: what stands above it is the address, and each skipped test repeats the reason.
-        Err(error) => reasons.push(format!("release {RELEASE} not downloaded: {}", error.root_cause())),
+        // Report only the root cause. The outer errors just add the URL, and every skipped test repeats this message.
+        Err(error) => reasons.push(format!("cannot download release {RELEASE}: {}", error.root_cause())),
     }
     Ok(Err(reasons))
 }
 
-/// The stand-in, built by `cargo build -p mtxfleet-tests --bin mtxfleet-standin`, beside the running executable (or
-/// one folder up, for tests in `deps/`).
+/// Finds the mock server next to the running executable, or one level up for tests in `deps/`. Build it with `cargo
+/// build -p mtxfleet-tests --bin mtxfleet-standin`.
 ///
 /// # Errors
 ///
-/// When it has not been built.
+/// Fails if the mock server has not been built.
 pub fn find_stand_in() -> anyhow::Result<ServerBinary> {
-    let exe = env::current_exe().context("the path of the running executable is not known")?;
+    let exe = env::current_exe().context("cannot determine the path of the running executable")?;
     exe.ancestors()
         .skip(1)
         .take(2)
@@ -127,19 +128,19 @@ pub fn find_stand_in() -> anyhow::Result<ServerBinary> {
         .find(|candidate| candidate.is_file())
         .map(|path| ServerBinary { path, kind: ServerKind::StandIn })
         .with_context(|| {
-            format!("no mtxfleet-standin beside {}: run cargo build -p mtxfleet-tests --bins", exe.display())
+            format!("mtxfleet-standin was not found next to {}; run: cargo build -p mtxfleet-tests --bins", exe.display())
         })
 }
 
-/// Asks the executable for its version.
+/// Checks that the executable is MediaMTX by running it with `--version`.
 fn real(path: &Path) -> anyhow::Result<ServerBinary> {
     let output = Command::new(path).arg("--version").output().with_context(|| format!("run {}", path.display()))?;
     let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    ensure!(output.status.success() && version.starts_with('v'), "--version answered {version:?}, {}", output.status);
+    ensure!(output.status.success() && version.starts_with('v'), "--version printed {version:?} ({})", output.status);
     Ok(ServerBinary { path: path.to_owned(), kind: ServerKind::Real { version } })
 }
 
-/// The cached release, downloaded when it is not there yet.
+/// Returns the cached release, and downloads it first if necessary.
 fn downloaded() -> anyhow::Result<ServerBinary> {
     ensure!(env::var_os("MTXFLEET_NO_DOWNLOAD").is_none(), "MTXFLEET_NO_DOWNLOAD is set");
     ensure!(cfg!(target_os = "linux"), "releases are fetched on Linux only");
@@ -165,16 +166,17 @@ fn downloaded() -> anyhow::Result<ServerBinary> {
         let status =
             Command::new("tar").arg("-xzf").arg(&packed).arg("-C").arg(work.path()).arg("mediamtx").status()?;
         ensure!(status.success(), "tar could not unpack {name}: {status}");
-        // A rename, so that processes that download at the same time never run half a file.
+        // Rename the file into place, so that concurrent processes never run a partial file.
         fs::rename(work.path().join("mediamtx"), &target)?;
     }
     real(&target)
 }
 
-/// The release's checksums and archive. In a thread of its own, since the caller may be inside a runtime.
+/// Downloads the release's checksums and archive. This uses a separate thread, because the caller may already be inside
+/// a runtime.
 fn fetch_in_thread(name: String) -> anyhow::Result<(String, Vec<u8>)> {
     let fetch = async move {
-        // Already installed is as good.
+        // An error only means that a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).timeout(DOWNLOAD_TIMEOUT).build()?;
         let get = async |file: &str| -> anyhow::Result<Vec<u8>> {
@@ -197,7 +199,7 @@ fn fetch_in_thread(name: String) -> anyhow::Result<(String, Vec<u8>)> {
     }
 }
 
-/// Compares `archive` with the line of `sums` (as `sha256sum` writes it) that names it.
+/// Checks `archive` against its entry in `sums`, which is in `sha256sum` format.
 fn verify(sums: &str, name: &str, archive: &[u8]) -> anyhow::Result<()> {
     let expected = sums
         .lines()

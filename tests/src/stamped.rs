@@ -1,5 +1,5 @@
-//! Cameras whose every frame carries a counter and a checksum, so that whoever reads knows what came without asking
-//! anybody: which frame it is, whether it is whole, and what is missing before it.
+//! Synthetic cameras whose frames each carry a counter and a checksum. A reader can tell from the data alone which
+//! frame it received, whether it is intact, and which frames are missing.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,46 +13,49 @@ use crate::compare::{Arrival, vcl_hash_annex_b};
 use crate::plain_reader::VideoCodec;
 use crate::publisher::{Media, Packetiser, Publisher};
 
-/// Time between two pictures.
+/// The time between two video frames.
 pub const INTERVAL: Duration = Duration::from_millis(40);
 
-/// Ticks of the 90 kHz clock between two pictures.
+/// The ticks of the 90 kHz RTP clock between two video frames.
 pub(crate) const TICKS: u32 = 3_600;
 
-/// Pieces of sound in the time of a picture.
+/// The number of audio packets per video frame.
 const SOUNDS: u64 = 2;
 
-/// Pictures between two documents of metadata: longer than a silent track holds a handover up.
+/// The number of frames between two metadata documents. This is longer than a handover waits for an idle track.
 const METADATA_EVERY: u64 = 80;
 
-/// Pictures between two keyframes.
+/// The keyframe interval in frames.
 const GOP: u64 = 25;
 
-/// Bytes of a stamp: the counter in front, and the checksum behind, each in hexadecimal so that no start code arises.
+/// The lengths of the counter at the start of a payload and the checksum at its end. Both are hexadecimal text, so they
+/// cannot form a start code.
 const COUNTER: usize = 16;
 const CHECKSUM: usize = 8;
 
-/// The slice header: its first bit says that the picture begins here. No header before it holds such a byte.
+/// The first byte of the slice header. Its top bit marks the first slice of a frame. No NAL header used here has this
+/// value.
 pub(crate) const SLICE: u8 = 0x88;
 
-/// How a picture is cut into packets, and how long their sending takes, so that readers join within pictures.
+/// Frames are split into fragments of this many bytes and sent over `SPREAD`, so that readers can join in the middle of
+/// a frame.
 const FRAGMENT: usize = 300;
 const SPREAD: Duration = Duration::from_millis(16);
 
-/// What a camera sends.
+/// The tracks that a camera sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Kind {
     pub codec: VideoCodec,
-    /// Decode order differs from display order: timestamps run backwards.
+    /// Whether decode order differs from display order, which makes timestamps go backwards.
     pub b_frames: bool,
-    /// G.711 beside it, as a second track.
+    /// Whether there is a G.711 audio track.
     pub sound: bool,
-    /// ONVIF metadata beside it, as the last track: a document of several packets now and then.
+    /// Whether the last track is ONVIF metadata, which occasionally sends a document of several packets.
     pub metadata: bool,
 }
 
 impl Kind {
-    /// The `n`th of many cameras.
+    /// Returns the kind of the `n`th camera, cycling through the combinations.
     #[must_use]
     pub const fn nth(n: usize) -> Self {
         let codec = if n % 4 == 1 { VideoCodec::H265 } else { VideoCodec::H264 };
@@ -76,14 +79,14 @@ impl Kind {
     }
 }
 
-/// Where a camera begins to count packets and time: both wrap.
+/// A camera's initial RTP sequence number and timestamp. Tests choose them so that both wrap around.
 #[derive(Debug, Clone, Copy)]
 pub struct Begin {
     pub sequence: u16,
     pub timestamp: u32,
 }
 
-/// What a camera has sent so far: of each picture its content, and when its last packet left.
+/// The hash of each frame that a camera has sent, and the time at which it sent the last packet.
 #[derive(Debug, Default)]
 pub struct Sent(Mutex<Vec<Arrival>>);
 
@@ -92,14 +95,14 @@ impl Sent {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(picture);
     }
 
-    /// All pictures, by their counter.
+    /// Returns all frames sent so far, indexed by their counter.
     #[must_use]
     pub fn pictures(&self) -> Vec<Arrival> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// A camera that publishes. Dropped, it ends.
+/// A publishing camera. Dropping it stops it.
 #[derive(Debug)]
 pub struct StampedCamera {
     pub sent: Arc<Sent>,
@@ -110,7 +113,7 @@ impl StampedCamera {
     /// Starts a camera that publishes to `rtsp://SERVER/PATH`.
     ///
     /// # Errors
-    /// When the server does not take it.
+    /// Fails if the server rejects the stream.
     pub async fn start(server: SocketAddr, path: &str, kind: Kind, begin: Begin) -> Result<Self> {
         let publisher = Publisher::start(server, path, &kind.medias()).await?;
         let sent = Arc::new(Sent::default());
@@ -136,11 +139,11 @@ async fn run(mut publisher: Publisher, kind: Kind, begin: Begin, sent: &Sent) ->
     let mut sound = Packetiser { payload_type: 0, sequence: begin.sequence, ssrc: 0x52 };
     let mut metadata = Packetiser { payload_type: 107, sequence: begin.sequence, ssrc: 0x53 };
     let mut due = tokio::time::interval(INTERVAL);
-    // Late is late: a camera does not hurry afterwards.
+    // Like a real camera, do not send faster to catch up after a delay.
     due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for counter in 0_u64.. {
         due.tick().await;
-        // Each P is sent before the two B that it follows in time.
+        // Each P-frame is sent before the two B-frames that are displayed before it.
         let shown = match (kind.b_frames, counter % 3) {
             (false, _) => counter,
             (true, 0) => counter + 2,
@@ -174,7 +177,7 @@ async fn run(mut publisher: Publisher, kind: Kind, begin: Begin, sent: &Sent) ->
     Ok(())
 }
 
-/// The one slice of a picture: its header, then the stamp.
+/// Builds a frame as a single slice NAL unit: the header followed by the stamped payload.
 #[must_use]
 pub fn picture(codec: VideoCodec, counter: u64) -> Vec<u8> {
     let key = counter.is_multiple_of(GOP);
@@ -187,12 +190,13 @@ pub fn picture(codec: VideoCodec, counter: u64) -> Vec<u8> {
     nal
 }
 
-/// A picture in packets so small that readers join within it.
+/// Splits a frame into small packets, so that readers can join in the middle of it.
 pub fn picture_packets(codec: VideoCodec, nal: &[u8], timestamp: u32, to: &mut Packetiser) -> Vec<Bytes> {
     fragments(codec, nal, timestamp, FRAGMENT, to)
 }
 
-/// Fragments of at most so many bytes, two at least, as RFC 6184 section 5.8 and RFC 7798 section 4.4.3 have them.
+/// Splits a NAL unit into fragmentation units with at most `max_bytes` of data each (RFC 6184 section 5.8, RFC 7798
+/// section 4.4.3). The NAL unit must need at least two.
 pub(crate) fn fragments(codec: VideoCodec, nal: &[u8], timestamp: u32, most: usize, to: &mut Packetiser) -> Vec<Bytes> {
     let header = if codec == VideoCodec::H264 { 1 } else { 2 };
     let pieces: Vec<&[u8]> = nal[header..].chunks(most).collect();
@@ -209,7 +213,7 @@ pub(crate) fn fragments(codec: VideoCodec, nal: &[u8], timestamp: u32, most: usi
     pieces.iter().enumerate().map(fragment).collect()
 }
 
-/// `length` bytes that say which they are, and prove it.
+/// Returns `length` bytes that consist of the counter, pseudo-random filler and a checksum.
 fn stamped(counter: u64, length: usize) -> Vec<u8> {
     let mut bytes = format!("{counter:016x}").into_bytes();
     let mut noise = counter.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
@@ -223,7 +227,7 @@ fn stamped(counter: u64, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// The counter of a picture in Annex B form, of which the slice comes last; `None` when it is damaged.
+/// Returns the counter of an Annex B frame whose last NAL unit is the slice, or `None` if the frame is corrupted.
 #[must_use]
 pub fn counter_of_picture(annex_b: &[u8]) -> Option<u64> {
     let slice = annex_b.windows(3).rposition(|window| window == [0, 0, 1])? + 3;
@@ -231,7 +235,7 @@ pub fn counter_of_picture(annex_b: &[u8]) -> Option<u64> {
     counter(&annex_b[slice + header + 1..])
 }
 
-/// The counter of a piece of sound; `None` when it is damaged.
+/// Returns the counter of a stamped payload, such as an audio packet, or `None` if it is corrupted.
 #[must_use]
 pub fn counter(stamped: &[u8]) -> Option<u64> {
     let (stamped, checksum) = stamped.split_at_checked(stamped.len().checked_sub(CHECKSUM)?)?;
@@ -240,7 +244,7 @@ pub fn counter(stamped: &[u8]) -> Option<u64> {
     number(stamped.get(..COUNTER)?)
 }
 
-/// CRC-32 of IEEE 802.3, bit by bit: frames are small.
+/// Computes the IEEE 802.3 CRC-32 bit by bit, which is fast enough for these small frames.
 fn crc32(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0, |crc: u32, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| (crc >> 1) ^ (0xedb8_8320 & 0_u32.wrapping_sub(crc & 1)))

@@ -1,17 +1,17 @@
-//! A time zone whose clocks are changed while a test runs.
+//! Generates a time zone whose daylight saving time changes while a test runs.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 
-/// Writes a zone for the variable `TZ`, in which clocks go an hour forwards at the first of these times, back at the next, and so on.
-/// Before the first it is `offset` east of Greenwich, in hours.
+/// Writes a zone file for the `TZ` variable. The zone starts `offset` hours east of UTC. Its clocks go forward one hour
+/// at the first of the `changes`, back at the second, and so on.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// Fails if the file cannot be written.
 pub fn write(file: &Path, offset: i32, changes: &[SystemTime]) -> Result<()> {
-    // RFC 8536 section 3, version 1: counts, times, which of the two offsets holds from each on, the offsets, their names.
+    // TZif version 1 (RFC 8536, section 3): counts, transition times, transition types, offsets and names.
     let mut bytes = b"TZif".to_vec();
     bytes.extend([0; 16]);
     for count in [0, 0, 0, changes.len() as u32, 2, 8] {
@@ -29,7 +29,7 @@ pub fn write(file: &Path, offset: i32, changes: &[SystemTime]) -> Result<()> {
     Ok(std::fs::write(file, bytes)?)
 }
 
-/// A change every so often, for longer than any test runs.
+/// Returns change times at this interval, for longer than any test runs.
 #[must_use]
 pub fn often(every: Duration) -> Vec<SystemTime> {
     (1..200).map(|n| SystemTime::now() + every * n).collect()

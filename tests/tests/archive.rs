@@ -1,4 +1,4 @@
-//! Recordings outlive their node, in object storage that moto plays.
+//! Tests that recordings outlive their node in object storage, using moto as the S3 server.
 
 use std::time::{Duration, Instant};
 
@@ -20,10 +20,11 @@ use super::resume::more;
 
 const WITHIN: Duration = Duration::from_secs(120);
 
-/// Frames that a worker gets before it goes away, and after it is back.
+/// Frames that a worker must receive before it is killed, and again after it restarts.
 const AT_REST: usize = 50;
 
-/// So many ingestion nodes whose recordings go to moto, the first of which has the camera; a loud skip without moto.
+/// Starts ingestion nodes that archive to moto, with the camera on the first. Reports a skip and returns `None` if moto
+/// is unavailable.
 async fn fleet(what: &str, nodes: usize) -> Option<(TempDir, Process, Lab)> {
     let program = match tokio::task::spawn_blocking(install_moto).await.expect("no panic") {
         Ok(program) => program,
@@ -32,17 +33,17 @@ async fn fleet(what: &str, nodes: usize) -> Option<(TempDir, Process, Lab)> {
             return None;
         }
     };
-    let logs = tempfile::tempdir().expect("a folder");
+    let logs = tempfile::tempdir().expect("a temporary directory");
     let (moto, url) = start_moto(program, logs.path()).await.expect("it starts");
     let made = client().put(format!("{url}/recordings")).send().await.expect("an answer");
     assert!(made.status().is_success(), "{made:?}");
     let more =
         format!("[archive]\nurl = \"{url}/recordings/lab\"\naccess_key = \"AKIDEXAMPLE\"\nsecret_key = \"secret\"\n");
-    // No node waits for a worker that is away.
+    // Drains must not wait for a worker that is down.
     let settings = Settings { more, drain: "recording_grace = \"0s\"\n".to_owned(), ..Settings::default() };
     let builder = Lab::builder().ingestion(nodes).distribution(1).pulled([CameraKind::H264WithAudio]);
-    let lab = builder.settings(settings).start().await.expect("a fleet");
-    lab.pull(&ingestion(1), "cam1").await.expect("taken");
+    let lab = builder.settings(settings).start().await.expect("the fleet starts");
+    lab.pull(&ingestion(1), "cam1").await.expect("the request is accepted");
     lab.wait_owned("cam1", &ingestion(1), PATIENCE).await.expect("it flows");
     Some((logs, moto, lab))
 }
@@ -51,18 +52,18 @@ fn ingestion(number: usize) -> NodeId {
     NodeId::new(format!("ingest-{number}")).expect("valid")
 }
 
-/// A recording begins with sound; the first keyframe may come up to two seconds later.
+/// A recording starts with audio, and its first keyframe may come up to two seconds later.
 const KEYFRAMES: Duration = Duration::from_secs(3);
 
-/// The next node takes the camera, the old one is drained, and is gone then.
+/// Moves the camera to the next node, then drains and kills the old node.
 async fn hand_over(lab: &mut Lab, old: usize) {
-    let agent = &lab.node(&ingestion(old)).expect("there").agent;
-    lab.pull(&ingestion(old + 1), "cam1").await.expect("taken");
-    let view = drain::order(agent, "test").await.expect("taken");
+    let agent = &lab.node(&ingestion(old)).expect("it exists").agent;
+    lab.pull(&ingestion(old + 1), "cam1").await.expect("the request is accepted");
+    let view = drain::order(agent, "test").await.expect("the request is accepted");
     let record = drain::follow(agent, &view.drain, WITHIN, |_| {}).await.expect("it ends");
     assert_eq!(record.outcome, DrainOutcome::Completed, "{record:#?}");
     assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
-    let node = lab.node_mut(&ingestion(old)).expect("there");
+    let node = lab.node_mut(&ingestion(old)).expect("it exists");
     node.agent.process.kill();
     node.server.process.kill();
 }
@@ -79,17 +80,17 @@ async fn a_drained_node_leaves_its_recordings_in_the_archive_where_any_agent_fin
     let _turn = lab::turn().await;
     let what = "recordings that outlive their node, in moto's S3";
     let Some((_logs, _moto, mut lab)) = fleet(what, 2).await else { return };
-    // Something to record.
+    // Let the node record something.
     tokio::time::sleep(Duration::from_secs(8)).await;
     hand_over(&mut lab, 1).await;
 
-    let (other, token) = (&lab.node(&ingestion(2)).expect("there").agent, lab.worker_token());
+    let (other, token) = (&lab.node(&ingestion(2)).expect("it exists").agent, lab.worker_token());
     let spans = archived(other, &token).await.expect("an answer");
     let span = spans.first().expect("it is listed");
     assert!(span.seconds > 5.0, "{span:?}");
     let asked = mtxfleet_wire::UnixMillis(span.start.0 + KEYFRAMES.as_millis() as u64);
     let start = asked.to_rfc3339();
-    let played = wait_for("two seconds of it", PATIENCE, async || -> Result<Index> {
+    let played = wait_for("two seconds of playback", PATIENCE, async || -> Result<Index> {
         let url = format!("{}/v1/playback/cam1?start={start}&duration=2", other.url());
         let answer = client().get(url).bearer_auth(&token).send().await?.error_for_status()?;
         let bytes = answer.bytes().await?;
@@ -97,7 +98,7 @@ async fn a_drained_node_leaves_its_recordings_in_the_archive_where_any_agent_fin
         Ok(Index::read(&bytes[..])?)
     });
     let frames = played.await.expect("it is played").frames;
-    // Whole fragments come, the first with a keyframe somewhere in it.
+    // Playback returns whole fragments, and the first contains a keyframe.
     assert!(frames.iter().any(|frame| frame.keyframe && frame.wall <= asked), "{asked:?} {frames:?}");
     assert!(frames.len() >= 40, "{} frames of two seconds", frames.len());
     notes::ran(what);
@@ -117,7 +118,7 @@ async fn a_worker_that_was_away_has_every_frame_though_two_nodes_that_recorded_t
     worker.process.kill();
     hand_over(&mut lab, 1).await;
     hand_over(&mut lab, 2).await;
-    let spans = archived(&lab.node(&ingestion(3)).expect("there").agent, &lab.worker_token()).await;
+    let spans = archived(&lab.node(&ingestion(3)).expect("it exists").agent, &lab.worker_token()).await;
     assert!(spans.as_ref().is_ok_and(|spans| spans.len() >= 2), "{spans:?}");
 
     worker.process.restart().expect("it runs");
@@ -131,8 +132,8 @@ async fn a_worker_that_was_away_has_every_frame_though_two_nodes_that_recorded_t
     worker.process.kill();
     let lives = worker.lives().expect("a log");
     let truth = truth.stop_when_level([&lives.frames]).await.arrivals;
-    let found = compare::compare(&truth, &lives.frames, started).expect("comparable");
+    let found = compare::compare(&truth, &lives.frames, started).expect("the frames can be compared");
     let wrong = (found.lost, found.duplicated, found.out_of_order, found.foreign, lives.gaps.len());
     assert_eq!(wrong, (0, 0, 0, 0, 0), "{found:#?} {:?}", lives.gaps);
-    notes::ran(&format!("{what}: {} of {} frames came from there", lives.recorded, lives.frames.len()));
+    notes::ran(&format!("{what}: {} of {} frames came from recordings", lives.recorded, lives.frames.len()));
 }

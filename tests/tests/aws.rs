@@ -1,4 +1,5 @@
-//! A fleet on the model of AWS, whose machines come and go as groups, spot markets and faults will have it.
+//! Runs a fleet on the AWS model, with instances that are replaced by their group, reclaimed as spot capacity, or
+//! affected by API faults.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -24,13 +25,13 @@ use tokio::net::TcpStream;
 const COMPLETE: &str = "CompleteLifecycleAction";
 const TERMINATE: &str = "TerminateInstanceInAutoScalingGroup";
 
-/// Launch, drain and hooks of one machine.
+/// Covers the launch, drain and lifecycle hooks of one instance.
 const WITHIN: Duration = Duration::from_secs(90);
 
-/// Frames that every worker gets between two things that happen.
+/// Frames that every worker must receive between two steps of a test.
 const AT_REST: usize = 25;
 
-/// Viewers have two seconds to leave.
+/// Starts a fleet with this many AWS instances. Viewers get two seconds to leave in a drain.
 async fn fleet(settings: AwsSettings, machines: usize) -> Lab {
     fleet_with(settings, machines, "viewer_window = \"2s\"\nviewer_cut = \"1s\"\n").await
 }
@@ -39,27 +40,28 @@ async fn fleet_with(settings: AwsSettings, machines: usize, drain: &str) -> Lab 
     let node = Settings { drain: drain.to_owned(), plain_readers_are_viewers: true, ..Settings::default() };
     let server = server_binary::find_stand_in().expect("built");
     let builder = Lab::builder().cameras([CameraKind::H264]).settings(node).server(server).aws(settings);
-    let lab = builder.start().await.expect("a fleet");
+    let lab = builder.start().await.expect("the fleet starts");
     if machines > 0 {
-        lab.aws().expect("it has").set_desired(machines).await.expect("in range");
+        lab.aws().expect("it is configured").set_desired(machines).await.expect("in range");
         lab.wait_aws_nodes(machines, WITHIN).await.expect("they serve");
     }
     lab
 }
 
-/// The template's group, with the shortest time-out that hooks may have: a machine stays by its agent's heartbeats.
+/// Returns the template's group with the shortest hook timeout that AWS allows, so that only the agent's heartbeats
+/// keep an instance waiting.
 fn impatient() -> Group {
     let mut group = AwsSettings::default().group;
     group.hooks.iter_mut().for_each(|hook| hook.heartbeat_timeout = Duration::from_secs(30));
     group
 }
 
-/// Two workers on each camera, and so many viewers.
+/// Starts two workers and this many viewers per camera.
 async fn readers(lab: &Lab, viewers: usize) -> Audience {
     Audience::gather(lab, PerCamera { workers: 2, controls: 0, viewers }).await.expect("readers")
 }
 
-/// Of a thousand calls of AWS's model, so many fail in each way.
+/// Returns the fault rates for the model's API, per thousand calls.
 fn troubles() -> Vec<(Fault, u64)> {
     vec![
         (Fault::Throttling, 100),
@@ -79,28 +81,29 @@ async fn nothing_was_lost(audience: Audience) -> Result<()> {
     Ok(())
 }
 
-/// The machine is gone, was drained before that, and its end was accepted once.
+/// Waits until the instance is gone, and checks that it was drained first and that its termination hook was completed
+/// once.
 async fn wait_accepted(aws: &Aws, instance: &str, within: Duration) -> Result<DrainRecord> {
     wait_for(format!("{instance} to be gone"), within, async || {
         let found = aws.group().instance(instance).map(|instance| instance.lifecycle_state());
         found.map_or(Ok(()), Err)
     })
     .await
-    .with_context(|| format!("its log ends:\n{}", aws.log_of(instance)))?;
-    // The cloud forgets a machine a moment before it is switched off.
+    .with_context(|| format!("last lines of its log:\n{}", aws.log_of(instance)))?;
+    // The group removes an instance shortly before its machine is powered off.
     let words = wait_for(format!("{instance} to be off"), PATIENCE, async || {
         aws.last_words().into_iter().find(|words| words.instance == instance).context("it runs")
     })
     .await?;
     let record = words.drain.filter(|record| record.outcome == DrainOutcome::Completed);
-    let record = record.with_context(|| format!("it was not drained:\n{}", aws.log_of(instance)))?;
-    // One of its launch, one of its end.
+    let record = record.with_context(|| format!("the node was not drained:\n{}", aws.log_of(instance)))?;
+    // One launch hook and one termination hook.
     let times = aws.done(COMPLETE, instance);
     ensure!(times == 2, "{times} hooks of {instance} were completed");
     Ok(record)
 }
 
-/// As many machines as are desired, and no other runs.
+/// Waits until the desired, listed and running instance counts all equal `machines`.
 async fn wait_none_left_over(aws: &Aws, machines: usize) -> Result<()> {
     wait_for("no machine to be left over", WITHIN, async || -> Result<()> {
         let (group, running) = (aws.group(), aws.running());
@@ -116,7 +119,7 @@ async fn wait_none_left_over(aws: &Aws, machines: usize) -> Result<()> {
 async fn a_launch_is_completed_when_the_node_serves_and_not_before() {
     let _turn = lab::turn().await;
     let lab = fleet(AwsSettings::default(), 0).await;
-    let aws = lab.aws().expect("it has");
+    let aws = lab.aws().expect("it is configured");
     aws.hold_servers(true).expect("nothing is started");
     aws.set_desired(1).await.expect("in range");
     let held = wait_for("an agent that waits for its server", PATIENCE, async || -> Result<String> {
@@ -133,11 +136,12 @@ async fn a_launch_is_completed_when_the_node_serves_and_not_before() {
     assert_eq!(aws.done(COMPLETE, &id), 1);
 }
 
-/// Two at a time, while calls fail at random. The agent of the busiest is killed in the middle of the drain, and starts again.
+/// Terminates two instances at once while API calls fail at random. The busiest node's agent is killed in the middle of
+/// its drain and restarts.
 pub async fn machines_are_drained_before_their_group_ends_them() {
     let _turn = lab::turn().await;
     let lab = fleet(AwsSettings::default(), 3).await;
-    let aws = lab.aws().expect("it has");
+    let aws = lab.aws().expect("it is configured");
     let audience = readers(&lab, 0).await;
     let busiest = lab.busiest_of_aws().await.expect("they read");
     let [(killed, legs), (other, _), _] = &busiest[..] else { panic!("{busiest:?}") };
@@ -146,7 +150,7 @@ pub async fn machines_are_drained_before_their_group_ends_them() {
     let is_killed = async {
         aws.replace(killed).await?;
         let drains = wait_for("the drain to begin", PATIENCE, async || {
-            aws.api(killed)?.drain_view().await?.context("it has not heard")
+            aws.api(killed)?.drain_view().await?.context("the drain has not started")
         });
         drains.await.expect("it begins");
         aws.kill_agent(killed).expect("it runs");
@@ -156,23 +160,25 @@ pub async fn machines_are_drained_before_their_group_ends_them() {
         aws.replace(other).await?;
         wait_accepted(aws, other, WITHIN).await
     };
-    tokio::try_join!(is_killed, is_let_be).expect("drained, and accepted once");
+    tokio::try_join!(is_killed, is_let_be).expect("drained, and its hook completed once");
     let ended = began.elapsed();
-    wait_none_left_over(aws, 3).await.expect("two went, and two came");
+    wait_none_left_over(aws, 3).await.expect("both instances were replaced");
     audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
     nothing_was_lost(audience).await.expect("no frame is lost");
     notes::ran(&format!(
-        "two machines, one with {legs} workers, ended by their group on the model of AWS while calls failed, after {ended:.0?}"
+        "two instances, one with {legs} workers, terminated by their group on the AWS model despite failing \
+         calls, in {ended:.0?}"
     ));
 }
 
-/// Workers have left within ten seconds, and everybody before the machine is gone.
+/// Interrupts a spot instance. Workers must leave within ten seconds, and all readers before the instance is
+/// terminated.
 async fn takes_a_spot_machine_back(notice: Duration, viewers: usize) {
     let _turn = lab::turn().await;
     let pace = Pace { notice, ..Pace::quick() };
     let drain = "viewer_window = \"50s\"\nviewer_cut = \"10s\"\n";
     let lab = fleet_with(AwsSettings { pace, ..AwsSettings::default() }, 2, drain).await;
-    let aws = lab.aws().expect("it has");
+    let aws = lab.aws().expect("it is configured");
     let audience = readers(&lab, viewers).await;
     let (busiest, legs) = busiest(&lab).await;
     let (noticed, api) = (Instant::now(), aws.api(&busiest).expect("it runs"));
@@ -180,7 +186,7 @@ async fn takes_a_spot_machine_back(notice: Duration, viewers: usize) {
     wait_for("its workers to leave", PATIENCE, async || -> Result<()> {
         let streams = api.streams().await?;
         let left = streams.iter().filter(|it| it.node == api.node).map(|it| it.stream.legs.len()).sum::<usize>();
-        ensure!(left == 0, "{left} of {legs} are there");
+        ensure!(left == 0, "{left} of {legs} remain");
         Ok(())
     })
     .await
@@ -193,8 +199,8 @@ async fn takes_a_spot_machine_back(notice: Duration, viewers: usize) {
     audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
     nothing_was_lost(audience).await.expect("no frame is lost");
     notes::ran(&format!(
-        "a spot notice of {notice:?}: {legs} workers moved after {moved:.1?}, {led_out} viewers led out, the machine ended after \
-         {gone:.0?}"
+        "a spot notice of {notice:?}: {legs} workers moved in {moved:.1?}, {led_out} viewers left or were \
+         disconnected, and the instance was terminated after {gone:.0?}"
     ));
     assert!(moved < Duration::from_secs(10), "{moved:?}");
     assert!(gone < notice && (viewers == 0 || led_out > 0), "{record:#?}");
@@ -210,19 +216,19 @@ async fn a_notice_of_thirty_seconds_is_enough_for_workers() {
     takes_a_spot_machine_back(Duration::from_secs(30), 0).await;
 }
 
-/// The answer to a machine that ends itself is lost, and a second call would lower the number again.
+/// The response to an instance's own termination call is lost, and a retry would decrement the desired capacity again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_come_and_go_and_their_machine_with_them_once() {
     let _turn = lab::turn().await;
     let policy = CloudSettings::policy(4, Duration::from_secs(1), Duration::from_secs(6));
     let tables = format!("[orchestrator]\nenabled = true\n[distribution]\nmin = 2\nmax = 4\n{policy}");
     let lab = fleet(AwsSettings { tables, ..AwsSettings::default() }, 2).await;
-    let aws = lab.aws().expect("it has");
+    let aws = lab.aws().expect("it is configured");
     aws.server.cloud().unsettled.second_end_decrements_again = true;
     let audience = readers(&lab, 0).await;
     let crowd: Vec<_> = (0..8).map(|_| lab.plain_reader("cam1")).collect();
     lab.wait_aws_nodes(3, WITHIN).await.expect("one more is launched");
-    assert_eq!(aws.group().desired, 3, "for ten readers, four a node");
+    assert_eq!(aws.group().desired, 3, "ten readers at four per node need three nodes");
 
     aws.server.cloud().faults.next(TERMINATE, Fault::LostAnswer);
     let there: Vec<String> = aws.group().instances.into_iter().map(|instance| instance.id).collect();
@@ -231,15 +237,15 @@ async fn readers_come_and_go_and_their_machine_with_them_once() {
     let now = aws.group();
     let gone: Vec<&String> = there.iter().filter(|id| now.instance(id).is_none()).collect();
     let [gone] = gone[..] else { panic!("{gone:?} of {there:?}") };
-    wait_accepted(aws, gone, WITHIN).await.expect("drained, and accepted once");
+    wait_accepted(aws, gone, WITHIN).await.expect("drained, and its hook completed once");
     assert_eq!(aws.done(TERMINATE, gone), 1);
     audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
     nothing_was_lost(audience).await.expect("no frame is lost");
-    wait_none_left_over(aws, 2).await.expect("it stays so");
-    notes::ran("a cluster that grew and shrank by one on the model of AWS, with a lost answer");
+    wait_none_left_over(aws, 2).await.expect("the size stays at two");
+    notes::ran("a cluster that scaled out and in by one node on the AWS model, despite a lost response");
 }
 
-/// One request through a balancer, and its answer.
+/// Sends one RTSP request through a load balancer and returns whether it got a response.
 async fn is_answered(at: std::net::SocketAddr) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect(at).await?;
     stream.write_all(format!("OPTIONS rtsp://{at}/cam1 RTSP/1.0\r\nCSeq: 1\r\n\r\n").as_bytes()).await?;
@@ -256,7 +262,7 @@ async fn a_drained_machine_stays_while_its_network_load_balancer_sends_newcomers
     };
     let settings = AwsSettings { group: impatient(), target_groups: vec![targets], ..AwsSettings::default() };
     let lab = fleet(settings, 2).await;
-    let aws = lab.aws().expect("it has");
+    let aws = lab.aws().expect("it is configured");
     let balancer = aws.balancer().await.expect("a port");
     let at = balancer.at;
     wait_for("an answer through the balancer", PATIENCE, async || match is_answered(at).await {
@@ -279,20 +285,20 @@ async fn a_drained_machine_stays_while_its_network_load_balancer_sends_newcomers
     let (busiest, _) = busiest(&lab).await;
     let began = Instant::now();
     aws.replace(&busiest).await.expect("it is there");
-    wait_accepted(aws, &busiest, WITHIN * 2).await.expect("drained, and accepted once");
+    wait_accepted(aws, &busiest, WITHIN * 2).await.expect("drained, and its hook completed once");
     let stayed = began.elapsed();
-    wait_none_left_over(aws, 2).await.expect("one went, and one came");
+    wait_none_left_over(aws, 2).await.expect("the instance was replaced");
     newcomers.abort();
     nothing_was_lost(audience).await.expect("no frame is lost");
     let (asked, unanswered) = (asked.load(Ordering::Relaxed), unanswered.load(Ordering::Relaxed));
     notes::ran(&format!(
-        "a machine behind a network load balancer's model stayed for {stayed:.0?}, for {asked} newcomers"
+        "an instance behind the modelled NLB stayed for {stayed:.0?}, while {asked} new connections were made"
     ));
     assert_eq!(unanswered, 0, "of {asked}");
     assert!(stayed >= Duration::from_secs(120), "{stayed:?}");
 }
 
-/// Terminations of the run below; 200 is the figure to reach.
+/// This environment variable sets the number of terminations in the test below. The target for a full run is 200.
 const TERMINATIONS: &str = "MTXFLEET_AWS_TERMINATIONS";
 const MACHINES: usize = 4;
 const AT_A_TIME: usize = 2;
@@ -306,7 +312,7 @@ async fn machines_end_once_and_drained_whatever_fails_meanwhile() {
     let group = Group { max: MACHINES as u32, ..impatient() };
     let settings = AwsSettings { seed, group, slots: MACHINES + 2 * AT_A_TIME, ..AwsSettings::default() };
     let lab = fleet(settings, MACHINES).await;
-    let aws = lab.aws().expect("it has");
+    let aws = lab.aws().expect("it is configured");
     let audience = readers(&lab, 0).await;
     let calls_before = {
         let mut cloud = aws.server.cloud();
@@ -327,7 +333,7 @@ async fn machines_end_once_and_drained_whatever_fails_meanwhile() {
                 aws.replace(instance).await?;
                 if let Some(after) = kill {
                     tokio::time::sleep(after).await;
-                    // It may have ended already.
+                    // The instance may already be gone.
                     _ = aws.kill_agent(instance);
                 }
                 wait_accepted(aws, instance, WITHIN).await?;
@@ -349,9 +355,10 @@ async fn machines_end_once_and_drained_whatever_fails_meanwhile() {
         (calls.len(), calls.iter().filter(|call| call.outcome != Outcome::Done).count())
     };
     notes::ran(&format!(
-        "{count} terminations by a group of AWS's model, {AT_A_TIME} at a time (seed {seed}): {with_workers} with workers, {kills} \
-         agents killed, {failed} of {calls} calls refused or unanswered; each accepted once, none before its drain, no machine left \
-         over, no frame lost; half within {:.0?}, all within {:.0?}",
+        "{count} terminations on the AWS model, {AT_A_TIME} at a time (seed {seed}): {with_workers} with \
+         workers, {kills} agents killed, {failed} of {calls} calls rejected or unanswered; each instance \
+         was drained and its hook completed once, none was left over, and no frame was lost; median {:.0?}, \
+         maximum {:.0?}",
         took[took.len() / 2],
         took[took.len() - 1]
     ));

@@ -1,6 +1,6 @@
-//! One contract of AWS's calls, by its wire protocol, for the model of that cloud and for moto, so that the model is not tuned
-//! to this fleet. moto has no hooks and drains nothing: there the model stands alone. The metadata service has another, for the
-//! model and for the mock that AWS itself gives away.
+//! Contract tests for the AWS model. The same API calls run against the model and against moto, so that the model
+//! cannot be tailored to this project. moto has no lifecycle hooks or connection draining, so those are not
+//! cross-checked. The metadata service is checked in the same way against AWS's own `ec2-metadata-mock`.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -24,10 +24,10 @@ use mtxfleet_wire::UnixMillis;
 
 const GROUP: (&str, &str) = ("AutoScalingGroupName", "viewers");
 
-/// All that either side does by itself has ended.
+/// Long enough for all automatic state transitions to finish.
 const A_WHILE: Duration = Duration::from_secs(400);
 
-/// A cloud with the group `viewers`, of one to three instances and two desired, and a target group of port 8554.
+/// The model or moto, with a group `viewers` (minimum 1, maximum 3, desired 2) and a target group on port 8554.
 struct Side {
     auto_scaling: Caller,
     balancing: Caller,
@@ -63,7 +63,7 @@ impl Side {
         Ok(Self { auto_scaling, balancing, target_group, model: None })
     }
 
-    /// Asks Auto Scaling, and gives the cloud the time for it.
+    /// Calls Auto Scaling, then advances the model's clock so that the call takes full effect.
     async fn ask(&self, action: &str, fields: &[(&str, &str)]) -> Result<Answer> {
         let answer = self.auto_scaling.call(action, fields).await?;
         done(&answer).context(action.to_owned())?;
@@ -81,7 +81,7 @@ impl Side {
         Ok(answer)
     }
 
-    /// Desired, and the ids of those that serve.
+    /// Returns the desired capacity and the IDs of the instances in service.
     async fn group(&self) -> Result<(String, Vec<String>)> {
         let answer = self.ask("DescribeAutoScalingGroups", &[("AutoScalingGroupNames.member.1", GROUP.1)]).await?;
         let (ids, states) = (answer.all("InstanceId"), answer.all("LifecycleState"));
@@ -100,7 +100,7 @@ fn done(answer: &Answer) -> Result<()> {
 }
 
 async fn holds(side: &Side) -> Result<()> {
-    // A list is whole, and what does not exist is left out of it.
+    // Listings are complete, and unknown names are omitted without an error.
     let (desired, ids) = side.group().await?;
     ensure!((desired.as_str(), ids.len()) == ("2", 2), "{desired}, {ids:?}");
     let unknown = side.ask("DescribeAutoScalingGroups", &[("AutoScalingGroupNames.member.1", "nobody")]).await?;
@@ -111,14 +111,14 @@ async fn holds(side: &Side) -> Result<()> {
     let described = (listed.one("AutoScalingGroupName"), listed.one("ProtectedFromScaleIn"));
     ensure!(described == (Some(GROUP.1), Some("true")), "{listed:?}");
 
-    // A number is reached, and set twice it is the same.
+    // The desired capacity is reached, and setting it again changes nothing.
     for _ in 0..2 {
         side.ask("SetDesiredCapacity", &[GROUP, ("DesiredCapacity", "3"), ("HonorCooldown", "false")]).await?;
         let (desired, more) = side.group().await?;
         ensure!((desired.as_str(), more.len()) == ("3", 3) && ids.iter().all(|id| more.contains(id)), "{more:?}");
     }
 
-    // One that ends with decrement is missed, one that ends without is replaced.
+    // Terminating with decrement shrinks the group. Terminating without it launches a replacement.
     let end = async |id: &str, decrement: &str| {
         let fields = [("InstanceId", id), ("ShouldDecrementDesiredCapacity", decrement)];
         side.ask("TerminateInstanceInAutoScalingGroup", &fields).await
@@ -136,7 +136,7 @@ async fn holds(side: &Side) -> Result<()> {
     let listed = side.ask("DescribeAutoScalingInstances", &[("InstanceIds.member.1", left[0].as_str())]).await?;
     ensure!(listed.one("ProtectedFromScaleIn") == Some("false"), "{listed:?}");
 
-    // A target is there until it is taken out. AWS takes it that this is done twice, and moto does not.
+    // A target stays registered until it is deregistered. AWS accepts a second deregistration, but moto does not.
     let id = Some(left[0].as_str());
     let health = async || -> Result<(Option<String>, Option<String>)> {
         let answer = side.target("DescribeTargetHealth", id).await?;
@@ -165,16 +165,16 @@ async fn holds(side: &Side) -> Result<()> {
 
 pub async fn holds_on_the_model() {
     let side = Side::model().await.expect("a port");
-    holds(&side).await.expect("as the contract says");
+    holds(&side).await.expect("the contract holds");
     let (_, ids) = side.group().await.expect("it has some");
     let server = side.model.expect("it is one");
     server.cloud().interrupt(&ids[0]);
     server.cloud().plan_maintenance(&ids[0], A_WHILE);
     let metadata = server.metadata(&ids[0]).await.expect("a port");
-    knows_its_machine(&metadata).await.expect("as the contract says");
+    knows_its_machine(&metadata).await.expect("the contract holds");
 }
 
-/// What a service says to a machine that AWS takes back, and works on before that.
+/// Checks the metadata of an instance that has both a spot interruption and scheduled maintenance.
 async fn knows_its_machine(url: &str) -> Result<()> {
     let url = || url.parse().ok();
     let endpoints = Endpoints { metadata: url(), autoscaling: url(), elb: url(), others: None }.resolve()?;
@@ -209,7 +209,7 @@ async fn the_metadata_of_the_model_is_that_of_the_mock_by_aws() {
         let releases = "https://github.com/aws/amazon-ec2-metadata-mock/releases";
         return notes::skipped(what, &format!("no {MOCK} on PATH (from {releases})"));
     };
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let address = Loopback::next().port().expect("a port");
     let at = ["--hostname".to_owned(), address.ip().to_string(), "--port".to_owned(), address.port().to_string()];
     let recipe =
@@ -222,7 +222,7 @@ async fn the_metadata_of_the_model_is_that_of_the_mock_by_aws() {
     })
     .await
     .expect("it starts");
-    knows_its_machine(&url).await.expect("as the contract says");
+    knows_its_machine(&url).await.expect("the contract holds");
     notes::ran(what);
 }
 
@@ -233,13 +233,13 @@ async fn the_contract_that_the_model_of_aws_keeps_is_kept_by_moto() {
         Ok(program) => program,
         Err(why) => return notes::skipped("the contract of AWS's calls on moto", &format!("{why:#}")),
     };
-    let logs = tempfile::tempdir().expect("a folder");
+    let logs = tempfile::tempdir().expect("a temporary directory");
     let (_moto, url) = start_moto(program, logs.path()).await.expect("it starts");
-    holds(&Side::moto(&url).await.expect("a group")).await.expect("as the contract says");
+    holds(&Side::moto(&url).await.expect("a group")).await.expect("the contract holds");
     notes::ran("the contract of AWS's calls, on moto");
 }
 
-/// Into a virtual environment beside the programs that are tested, once.
+/// Installs moto into a virtual environment in the target directory, unless it is already there.
 pub fn install_moto() -> Result<PathBuf> {
     static INSTALLING: Mutex<()> = Mutex::new(());
     let _one = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);

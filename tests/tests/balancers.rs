@@ -1,6 +1,6 @@
-//! Two `mtxfleet balancer` before a whole fleet: nodes that come and go, and balancers that are killed, reloaded or cut off in each
-//! phase of a drain; a player who changes balancers. And a worker that reaches nothing but a balancer, while its camera changes nodes,
-//! and while one of five nodes drains.
+//! Tests two instances of `mtxfleet balancer` in front of a fleet. The cases cover nodes that join and drain, balancers
+//! that are killed, reloaded or suspended in each drain phase, and an HLS player that switches balancers. Two more
+//! cases cover a worker that can reach only the balancer.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -27,18 +27,18 @@ use tokio::net::TcpStream;
 
 const DRAIN_WITHIN: Duration = Duration::from_secs(90);
 
-/// From the order on, at each balancer.
+/// After a drain is requested, each balancer must stop routing to the node within this time.
 const OUT_WITHIN: Duration = Duration::from_millis(1_500);
 
-/// What a launched node may take until it has readers, once it is ready.
+/// A new node must receive readers within this time of becoming ready.
 const IN_WITHIN: Duration = Duration::from_secs(2);
 
 const CUT_OFF_FOR: Duration = Duration::from_secs(15);
 
-/// Frames that every worker gets between two drains.
+/// Frames that every worker must receive between two drains.
 const AT_REST: usize = 50;
 
-/// Newcomers: so many times so many, who stay for a moment.
+/// New connections are opened in `CROWDS` batches of `CROWD`, and each batch stays open briefly.
 const CROWDS: usize = 25;
 const CROWD: usize = 40;
 
@@ -50,7 +50,7 @@ async fn real(what: &str) -> Option<ServerBinary> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_balancers_use_a_launched_node_soon_and_a_draining_one_no_more_on_mediamtx() {
-    if let Some(server) = real("nodes that come and go behind two balancers").await {
+    if let Some(server) = real("nodes that join and drain behind two balancers").await {
         nodes_come_and_go(server).await.expect("both follow");
     }
 }
@@ -71,15 +71,15 @@ async fn a_worker_behind_a_balancer_loses_nothing_while_its_cameras_ingestion_no
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_behind_a_balancer_leaves_one_of_five_nodes_in_time_and_loses_nothing_on_mediamtx() {
-    if let Some(server) = real("a worker that reaches only a balancer, before five nodes").await {
+    if let Some(server) = real("a worker that reaches only a balancer in front of five nodes").await {
         one_of_five_drains(server).await.expect("nothing is lost");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_of_hls_goes_on_through_the_standby_and_both_are_reloaded_in_a_drain_on_mediamtx() {
-    if let Some(server) = real("a session of HLS through two balancers").await {
-        a_standby_takes_over(server).await.expect("it goes on");
+    if let Some(server) = real("an HLS session through two balancers").await {
+        a_standby_takes_over(server).await.expect("the step completes");
     }
 }
 
@@ -87,7 +87,7 @@ fn fleet(server: ServerBinary) -> Builder {
     Lab::builder().cameras([CameraKind::H264]).settings(Settings::demo()).server(server)
 }
 
-/// Its drains wait for whoever asks the nodes, and not for the lab's own HAProxy alone.
+/// Starts a fleet whose drains wait for every balancer that polls the nodes, not just the test cluster's own HAProxy.
 async fn started(fleet: Builder) -> Result<Lab> {
     let mut lab = fleet.start().await?;
     let folder = lab.folder().to_owned();
@@ -105,7 +105,7 @@ async fn started(fleet: Builder) -> Result<Lab> {
 async fn balanced(fleet: Builder) -> Result<(Lab, [FleetBalancer; 2], Vec<NodeId>)> {
     let lab = started(fleet).await?;
     let nodes: Vec<NodeId> = lab.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
-    // What is asked of HAProxy is asked where RTSP goes through it, too.
+    // These tests check HAProxy's behaviour, so route RTSP through it too.
     let start = |name| FleetBalancer::start_with(name, &lab, &nodes, &["--rtsp-by-haproxy"]);
     let balancers = tokio::try_join!(start("lb-1"), start("lb-2"))?;
     Ok((lab, balancers.into(), nodes))
@@ -127,18 +127,20 @@ async fn nodes_come_and_go(server: ServerBinary) -> Result<()> {
         let last = prober.stop().await?.context("it had readers")?;
         out.push(last.saturating_duration_since(ordered));
     }
-    ensure!(out.iter().all(|out| *out < OUT_WITHIN), "out of the balancers after {out:?}");
+    ensure!(out.iter().all(|out| *out < OUT_WITHIN), "the balancers stopped routing to the node only after {out:?}");
     let (came, refused) = newcomers(node, &balancers).await?;
-    ensure!((came, refused) == (0, 0), "{came} of {} came to a drained node, {refused} were refused", CROWDS * CROWD);
+    ensure!((came, refused) == (0, 0), "{came} of {} connections reached a drained node, and {refused} were refused", CROWDS * CROWD);
     drain::follow(&node.agent, &order.drain, DRAIN_WITHIN, |_| {}).await?;
 
     let taken = launched(&mut lab, &balancers).await?;
-    ensure!(taken < IN_WITHIN, "a launched node waits {taken:?} for readers");
-    notes::ran(&format!("two balancers: out after {out:.2?}, a launched node in {taken:.2?} after it is ready"));
+    ensure!(taken < IN_WITHIN, "a new node waited {taken:?} for readers");
+    notes::ran(&format!("two balancers: a draining node was removed in {out:.2?}, and a new node was added {taken:.2?} after it \
+     became ready"));
     Ok(())
 }
 
-/// How many of those who come now are sent to this node, and how many nowhere. One of the balancers is reloaded meanwhile.
+/// Opens new connections and returns how many reach this node and how many fail. One balancer is reloaded halfway
+/// through.
 async fn newcomers(node: &Node, balancers: &[FleetBalancer; 2]) -> Result<(usize, usize)> {
     let before = connections(node).await?;
     let (mut came, mut refused) = (0, 0);
@@ -159,17 +161,17 @@ async fn newcomers(node: &Node, balancers: &[FleetBalancer; 2]) -> Result<(usize
     Ok((came, refused))
 }
 
-/// A reader who has said which stream it wants, and stays.
+/// Sends an OPTIONS request for the stream and returns the open connection.
 async fn asks(balancer: SocketAddr, stream: &str) -> Result<TcpStream> {
     let mut connection = TcpStream::connect(balancer).await?;
     let request = format!("OPTIONS rtsp://{balancer}/{stream} RTSP/1.0\r\nCSeq: 1\r\n\r\n");
     connection.write_all(request.as_bytes()).await?;
     let read = tokio::time::timeout(PATIENCE, connection.read(&mut [0; 512])).await??;
-    ensure!(read > 0, "cut");
+    ensure!(read > 0, "the connection was closed");
     Ok(connection)
 }
 
-/// To the node's MediaMTX, but for those that last a moment: checks.
+/// Returns the connections to the node's MediaMTX, excluding short-lived health checks.
 async fn connections(node: &Node) -> Result<BTreeSet<String>> {
     let url = format!("http://{}/v3/rtspconns/list?itemsPerPage=1000", node.server.at.api);
     let list = async || -> Result<BTreeSet<String>> {
@@ -182,8 +184,8 @@ async fn connections(node: &Node) -> Result<BTreeSet<String>> {
     Ok(first.intersection(&list().await?).cloned().collect())
 }
 
-/// A machine with another name comes in the place of one that died; gives the time from when it is ready until both balancers have
-/// sent somebody there.
+/// Replaces a dead node with a new one under another name. Returns the time from the new node being ready until both
+/// balancers have routed a connection to it.
 async fn launched(lab: &mut Lab, balancers: &[FleetBalancer; 2]) -> Result<Duration> {
     let (folder, new) = (lab.folder().to_owned(), NodeId::new("dist-9")?);
     let node = lab.node_mut(&NodeId::new("dist-3")?)?;
@@ -231,7 +233,7 @@ async fn balancers_fail(server: ServerBinary) -> Result<()> {
     for (number, balancer) in balancers.iter().enumerate() {
         let config = lab.worker_config(&format!("worker-{number}"), "cam1");
         let url = format!("rtsp://{}", balancer.live);
-        // By the nodes' own addresses they would read past the balancers from their first move on.
+        // With direct node addresses, the workers would bypass the balancers after their first move.
         workers.push(Worker::open(StreamConfig { url, via: Via::StableUrl, ..config }).await?);
     }
     let each = Phase::ALL.into_iter().flat_map(|phase| FAULTS.map(|fault| (phase, fault)));
@@ -256,7 +258,7 @@ async fn balancers_fail(server: ServerBinary) -> Result<()> {
     }
     at_rest(&workers).await?;
     judge(workers, truth).await?;
-    notes::ran("balancers killed, reloaded and cut off in each phase of a drain: workers lose 0 frames");
+    notes::ran("balancers killed, reloaded and suspended in each drain phase: workers lost no frames");
     Ok(())
 }
 
@@ -292,14 +294,15 @@ async fn one_of_five_drains(server: ServerBinary) -> Result<()> {
 
     let (home, _) = lab.legs().await?.swap_remove(0);
     let record = drain::run(&lab.node(&home)?.agent, "test", DRAIN_WITHIN, |_| {}).await?;
-    // Only the balancer knows where it led it. At the deadline it would have been disconnected.
+    // Only the balancer knows the worker's new node. A worker that had stayed until the deadline would have been
+    // disconnected.
     let has_moved = matches!(&record.legs[..], [leg] if leg.how == LegEnd::Moved(None));
     ensure!(record.outcome == DrainOutcome::Completed && has_moved, "{record:#?}");
     at_rest(&workers).await?;
     judge(workers, truth).await
 }
 
-/// A worker that reaches nothing but this balancer: no node, no agent, no Redis.
+/// Starts a worker that can reach only this balancer, and no node, agent or Redis.
 async fn behind_a_balancer(lab: &Lab) -> Result<(FleetBalancer, Worker)> {
     let nodes: Vec<NodeId> = lab.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
     let agents = Loopback::next().port()?.to_string();
@@ -315,7 +318,7 @@ async fn behind_a_balancer(lab: &Lab) -> Result<(FleetBalancer, Worker)> {
     Ok((balancer, worker))
 }
 
-/// Whoever has the address of both: one that moves, or two entries in the DNS.
+/// Simulates a player that can reach either balancer, through a floating IP address or two DNS records.
 async fn a_standby_takes_over(server: ServerBinary) -> Result<()> {
     let _turn = lab::turn_alone().await;
     let drain = "viewer_window = \"15s\"\nviewer_cut = \"1s\"\n".to_owned();
@@ -341,11 +344,11 @@ async fn a_standby_takes_over(server: ServerBinary) -> Result<()> {
     for through in [standby, active] {
         let is_set = session.set_ip_host(through.ip()).is_ok() && session.set_port(Some(through.port())).is_ok();
         ensure!(is_set, "{session}");
-        ask(session.clone()).await.context("it is cut")?;
+        ask(session.clone()).await.context("the session was interrupted")?;
     }
     let record = drain::follow(agent, &order.drain, DRAIN_WITHIN, |_| {}).await?;
     ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
-    notes::ran("two balancers, each reloaded in a drain: a session of HLS goes on through either");
+    notes::ran("two balancers, each reloaded during a drain: an HLS session continued through either");
     Ok(())
 }
 

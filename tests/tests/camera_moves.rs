@@ -1,4 +1,4 @@
-//! Cameras that change hands as the inventory places them, while nodes come and go: workers lose nothing of it.
+//! Tests that workers lose no frames when pulled cameras move between ingestion nodes, as nodes join, drain and fail.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,32 +17,34 @@ use mtxfleet_tests::notes;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::{CameraEnd, CameraSource, DrainOutcome, EventKind, FleetEvent, HandOverRecord, NodeId, StreamName};
 
-/// Dead after some 5 s, settled after 2 s, handed over in about 7 s; a busy machine takes longer for each.
+/// A node is declared dead after about 5 s, placement settles after 2 s, and a handover takes about 7 s. A busy machine
+/// is slower.
 const MOVED_WITHIN: Duration = Duration::from_secs(90);
 
 const DRAIN_WITHIN: Duration = Duration::from_secs(120);
 
-/// Frames that every worker gets before and after.
+/// Frames that every worker must receive before and after a move.
 const AT_REST: usize = 50;
 
 type Owners = BTreeMap<StreamName, NodeId>;
 
-/// Two ingestion nodes, of which the second is not there yet, and an inventory of these cameras.
+/// A fleet with a camera inventory and two ingestion nodes, of which the second starts out stopped.
 struct Fleet {
     lab: Lab,
-    /// Names in the inventory.
+    /// The camera names in the inventory.
     names: Vec<StreamName>,
     first: NodeId,
     second: NodeId,
 }
 
 impl Fleet {
-    /// `many` names for the first camera, or for each its own.
+    /// Starts the fleet. If `many` is set, the inventory has that many entries, and the extra ones point to the first
+    /// camera.
     async fn start(kinds: impl Into<Vec<CameraKind>>, many: Option<usize>, server: ServerBinary) -> Self {
         let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
         let settings = Settings { cameras, ..Settings::demo() };
         let builder = Lab::builder().ingestion(2).distribution(2).pulled(kinds).settings(settings).server(server);
-        let lab = builder.start().await.expect("a fleet");
+        let lab = builder.start().await.expect("the fleet starts");
         let (first, second) = (NodeId::new("ingest-1").expect("an id"), NodeId::new("ingest-2").expect("an id"));
         let url_of = |index: usize| lab.pulled.get(index).unwrap_or(&lab.pulled[0]).url();
         let count = many.unwrap_or(lab.pulled.len());
@@ -58,24 +60,24 @@ impl Fleet {
     }
 
     fn second_goes(&mut self) {
-        let node = self.lab.node_mut(&self.second).expect("there");
+        let node = self.lab.node_mut(&self.second).expect("it exists");
         node.agent.process.kill();
         node.server.process.kill();
     }
 
     async fn second_comes(&mut self) {
-        let node = self.lab.node_mut(&self.second).expect("there");
+        let node = self.lab.node_mut(&self.second).expect("it exists");
         node.server.process.restart().expect("it starts");
         node.server.wait_ready().await.expect("it answers");
-        node.restart_agent().await.expect("it comes up");
+        node.restart_agent().await.expect("it starts");
     }
 
-    /// Every camera delivers where it is placed among these and nowhere else, nothing is being handed over, and workers
-    /// read at distribution nodes alone.
+    /// Waits until each camera streams only from its assigned node among `nodes`, no handover is in progress, and no
+    /// worker reads directly from an ingestion node.
     async fn wait_placed(&self, nodes: &[&NodeId], when: &str) -> Owners {
         let expected = placement::place(&self.names, &nodes.iter().map(|node| (*node).clone()).collect());
         let seen =
-            wait_for(format!("the cameras at their places, {when}"), MOVED_WITHIN, async || -> Result<Owners> {
+            wait_for(format!("the cameras to reach their assigned nodes ({when})"), MOVED_WITHIN, async || -> Result<Owners> {
                 let agent = &self.lab.node(&NodeId::new("dist-1")?)?.agent;
                 let mut seen = Owners::new();
                 for view in agent.streams().await? {
@@ -96,9 +98,9 @@ impl Fleet {
         seen.await.unwrap_or_else(|error| panic!("{error:#}"))
     }
 
-    /// What was said of hand-overs, oldest first.
+    /// Returns the handover records from the event log, oldest first.
     async fn handed_over(&self) -> Result<Vec<HandOverRecord>> {
-        let mut redis = self.lab.redis.as_ref().context("there is a Redis")?.connect().await?;
+        let mut redis = self.lab.redis.as_ref().context("the cluster has no Redis")?.connect().await?;
         let key = mtxfleet_wire::RegistryKeys::new(&lab::CLUSTER.parse()?).event_log();
         let log: Vec<(String, Vec<String>)> =
             redis::cmd("XRANGE").arg(&key).arg("-").arg("+").query_async(&mut redis).await?;
@@ -110,9 +112,9 @@ impl Fleet {
         Ok(events.filter_map(record).collect())
     }
 
-    /// `mtxfleet streams`, as an operator sees it.
+    /// Returns the output of `mtxfleet streams`.
     async fn listed(&self) -> String {
-        let url = self.lab.node(&self.first).expect("there").agent.url();
+        let url = self.lab.node(&self.first).expect("it exists").agent.url();
         Listing::of("streams", &url).await.expect("listed").text
     }
 }
@@ -134,7 +136,7 @@ fn stand_in() -> ServerBinary {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workers_lose_nothing_when_a_node_comes_is_drained_and_comes_back_on_mediamtx() {
-    if let Some(server) = real("cameras that move to a node that comes").await {
+    if let Some(server) = real("cameras that move to a joining node").await {
         a_node_comes_is_drained_and_comes_back(server).await;
     }
 }
@@ -154,13 +156,13 @@ async fn a_node_comes_is_drained_and_comes_back(server: ServerBinary) {
 
     let began = Instant::now();
     fleet.second_comes().await;
-    let both = fleet.wait_placed(&[&fleet.first, &fleet.second], "a node came").await;
+    let both = fleet.wait_placed(&[&fleet.first, &fleet.second], "a node joined").await;
     let took = began.elapsed();
     let moved: Vec<&StreamName> =
         both.iter().filter(|(_, node)| **node == fleet.second).map(|(name, _)| name).collect();
     assert!(!moved.is_empty(), "nothing moves, so this proves nothing");
     let mut said = Vec::new();
-    wait_for("all that moved to be in the log", PATIENCE, async || -> Result<()> {
+    wait_for("every move to appear in the event log", PATIENCE, async || -> Result<()> {
         said = fleet.handed_over().await?;
         let mut named: Vec<&StreamName> = said.iter().flat_map(|record| record.moved.keys()).collect();
         named.sort();
@@ -178,7 +180,7 @@ async fn a_node_comes_is_drained_and_comes_back(server: ServerBinary) {
         assert_eq!(listed.lines().filter(line).count(), 1, "{name} at {owner}, once:\n{listed}");
     }
 
-    let agent = &fleet.lab.node(&fleet.second).expect("there").agent;
+    let agent = &fleet.lab.node(&fleet.second).expect("it exists").agent;
     let record = drain::run(agent, "test", DRAIN_WITHIN, |_| {}).await.expect("it ends");
     assert_eq!(record.outcome, DrainOutcome::Completed, "{record:#?}");
     assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
@@ -191,11 +193,11 @@ async fn a_node_comes_is_drained_and_comes_back(server: ServerBinary) {
     assert_eq!(drained, moved);
     fleet.wait_placed(&[&fleet.first], "the second node was drained").await;
 
-    agent.undrain().await.expect("answered").expect("it comes back");
+    agent.undrain().await.expect("the request succeeds").expect("the node returns to service");
     assert_eq!(fleet.wait_placed(&[&fleet.first, &fleet.second], "it came back").await, both);
     audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
 
-    let results = audience.finish().await.expect("comparable");
+    let results = audience.finish().await.expect("the frames can be compared");
     for worker in &results.workers {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
         assert_eq!(worker.discontinuities, Vec::<String>::new());
@@ -206,8 +208,8 @@ async fn a_node_comes_is_drained_and_comes_back(server: ServerBinary) {
         results.control
     );
     notes::ran(&format!(
-        "{} of 3 cameras moved to a node that came ({:.1} s), away from it in a drain, and back, on {}; longest pause of a \
-         worker {} ms, the control lost {} frames",
+        "{} of 3 cameras moved to a joining node ({:.1} s), moved off it in a drain, and moved back, on {}; \
+         the longest worker pause was {} ms, and the control readers lost {} frames",
         moved.len(),
         took.as_secs_f64(),
         fleet.lab.server.kind,
@@ -220,14 +222,14 @@ async fn a_node_comes_is_drained_and_comes_back(server: ServerBinary) {
 async fn without_redis_cameras_move_as_well_and_a_next_owner_that_dies_leaves_them_delivered() {
     let _turn = lab::turn().await;
     let mut fleet = Fleet::start([CameraKind::H264; 3], None, stand_in()).await;
-    fleet.lab.redis.as_mut().expect("there is a Redis").process.kill();
+    fleet.lab.redis.as_mut().expect("the cluster has no Redis").process.kill();
     let audience =
         Audience::gather(&fleet.lab, PerCamera { workers: 1, controls: 0, viewers: 0 }).await.expect("readers");
     audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
     fleet.second_comes().await;
     fleet.wait_placed(&[&fleet.first, &fleet.second], "without Redis").await;
     audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
-    for worker in &audience.finish().await.expect("comparable").workers {
+    for worker in &audience.finish().await.expect("the frames can be compared").workers {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
         assert_eq!(worker.discontinuities, Vec::<String>::new());
     }
@@ -248,14 +250,14 @@ async fn without_redis_cameras_move_as_well_and_a_next_owner_that_dies_leaves_th
     audience.wait_for_more(AT_REST, PATIENCE).await.expect("every worker gets frames again");
 }
 
-/// A figure rather than a case: one picture under many names.
+/// A scale test that pulls one camera under many names. `MTXFLEET_CAMERAS` sets their number.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_of_many_pulled_cameras_loses_nothing() {
     let _turn = lab::turn().await;
     let many = std::env::var("MTXFLEET_CAMERAS").ok().and_then(|text| text.parse().ok()).unwrap_or(12);
     let mut fleet = Fleet::start([CameraKind::H264], Some(many), stand_in()).await;
     fleet.second_comes().await;
-    let both = fleet.wait_placed(&[&fleet.first, &fleet.second], "a node came").await;
+    let both = fleet.wait_placed(&[&fleet.first, &fleet.second], "a node joined").await;
     let truth = ReconnectingReader::start(&fleet.lab.pulled[0].url());
     wait_for("the camera's frames", PATIENCE, async || if truth.receives() { Ok(()) } else { Err("none") })
         .await
@@ -274,7 +276,7 @@ async fn a_drain_of_many_pulled_cameras_loses_nothing() {
         .expect("frames");
     };
     more(AT_REST).await;
-    let agent = &fleet.lab.node(&fleet.second).expect("there").agent;
+    let agent = &fleet.lab.node(&fleet.second).expect("it exists").agent;
     let record = drain::run(agent, "test", DRAIN_WITHIN, |_| {}).await.expect("it ends");
     assert_eq!(record.outcome, DrainOutcome::Completed, "{record:#?}");
     let leaving = both.values().filter(|node| **node == fleet.second).count();
@@ -291,14 +293,14 @@ async fn a_drain_of_many_pulled_cameras_loses_nothing() {
     let truth = truth.stop_when_level(recordings.iter().map(|(_, worker)| &worker.arrivals)).await;
     let mut frames = 0;
     for (id, recording) in recordings {
-        let compared = compare::compare(&truth.arrivals, &recording.arrivals, recording.ended).expect("comparable");
+        let compared = compare::compare(&truth.arrivals, &recording.arrivals, recording.ended).expect("the frames can be compared");
         assert!(compared.is_perfect(), "{id}: {compared:#?}");
         assert_eq!(recording.discontinuities, Vec::<String>::new(), "{id}");
         frames += recording.arrivals.len();
     }
     notes::ran(&format!(
-        "drain of an ingestion node with {leaving} pulled cameras, one worker on each, on the stand-in: {:.1} s; {frames} \
-         frames at {many} workers, none lost",
+        "drain of an ingestion node with {leaving} pulled cameras, one worker on each, on the mock server: \
+         {:.1} s; {frames} frames at {many} workers, none lost",
         record.phases.iter().map(|phase| phase.seconds).sum::<f64>(),
     ));
 }

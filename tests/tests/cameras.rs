@@ -1,4 +1,5 @@
-//! Cameras that the fleet pulls: placed, put back, taken over, moved, and never talked about with their passwords.
+//! Tests cameras that the fleet pulls: placement, recovery after a MediaMTX crash, takeover from a dead node,
+//! rebalancing, invalid inventories, and that passwords never leak.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,14 +20,14 @@ use mtxfleet_wire::{MemberView, NodeId, Role, StreamName, StreamView};
 const NAMES: [&str; 8] =
     ["gate", "yard", "site/north", "site/south", "site/east", "site/west", "site/roof", "site/cellar"];
 
-/// A camera that nobody answers for.
+/// Returns an inventory entry for an unreachable camera.
 fn away() -> String {
     format!(
         "[[camera]]\nname = \"away\"\nurl = \"rtsp://127.0.0.1:1/away\"\nuser = \"{USER}\"\npassword = \"{PASSWORD}\"\n"
     )
 }
 
-/// Dead after some 5 s, taken at once, started by MediaMTX in moments; a busy machine takes longer for each.
+/// A node is declared dead after about 5 s, and its cameras are taken over immediately. A busy machine is slower.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(90);
 
 type Owners = BTreeMap<StreamName, NodeId>;
@@ -35,14 +36,14 @@ type Owners = BTreeMap<StreamName, NodeId>;
 async fn cameras_are_placed_put_back_taken_over_and_moved_on_mediamtx() {
     let found = tokio::task::spawn_blocking(server_binary::find_real).await.expect("no panic");
     match found.expect("MEDIAMTX_BIN works, when it is set") {
-        Ok(server) => a_life_of_cameras(server).await.expect("as it should be"),
+        Ok(server) => a_life_of_cameras(server).await.expect("the check passes"),
         Err(reasons) => notes::skipped("pulled cameras on MediaMTX itself", &reasons.join("; ")),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cameras_are_placed_put_back_taken_over_and_moved_on_the_stand_in() {
-    a_life_of_cameras(server_binary::find_stand_in().expect("built")).await.expect("as it should be");
+    a_life_of_cameras(server_binary::find_stand_in().expect("built")).await.expect("the check passes");
 }
 
 async fn a_life_of_cameras(server: ServerBinary) -> Result<()> {
@@ -55,7 +56,7 @@ async fn a_life_of_cameras(server: ServerBinary) -> Result<()> {
     let the_box = CameraBox::start(lab.folder(), &lab.logs()).await?;
     let inventory = lab.folder().join("cameras.toml");
 
-    // The unreachable one is first: it must hold up no other.
+    // The unreachable camera comes first, to check that it does not delay the others.
     replace(&inventory, &(away() + &the_box.inventory(NAMES)))?;
     let all = nodes(&lab);
     let placed = wait_placed(&lab, &all, TAKEN_OVER_WITHIN).await.context("at first")?;
@@ -75,7 +76,7 @@ async fn a_life_of_cameras(server: ServerBinary) -> Result<()> {
     assert_eq!(wait_placed(&lab, &all, TAKEN_OVER_WITHIN).await.context("MediaMTX was killed")?, placed);
 
     let killed = NodeId::new("ingest-2")?;
-    // Its registry entry is to go though it never comes back.
+    // This camera's registry entry must be removed even though its node stays down.
     let at = lab.node(&killed)?.server.at.rtsp.to_string();
     let published = Camera::start("published", CameraKind::H264, &at, &lab.logs())?;
     wait_for("the published camera in the registry", PATIENCE, async || -> Result<()> {
@@ -102,21 +103,22 @@ async fn a_life_of_cameras(server: ServerBinary) -> Result<()> {
     node.server.process.restart()?;
     node.server.wait_ready().await?;
     node.restart_agent().await?;
-    // Until the move is over, each camera is with somebody at all times.
+    // During the move, every camera must be streaming from some node at all times.
     let mut gaps: BTreeSet<&str> = BTreeSet::new();
-    let back = wait_for("the node that came to have its share", TAKEN_OVER_WITHIN, async || -> Result<Owners> {
+    let back = wait_for("the restarted node to get its share of the cameras", TAKEN_OVER_WITHIN, async || -> Result<Owners> {
         let streams = streams(&lab, &all).await?;
         let is_nowhere = |name: &&&str| !streams.iter().any(|s| s.stream.flowing && s.stream.name.as_str() == **name);
         gaps.extend(NAMES.iter().filter(is_nowhere));
         is_placed(&lab, &all).await
     })
     .await?;
-    assert_eq!(gaps, BTreeSet::new(), "they were nowhere for a moment");
+    assert_eq!(gaps, BTreeSet::new(), "these cameras were briefly not streaming from any node");
     assert_eq!(back, placed);
     let share = placement::bound(NAMES.len() + 1, all.len());
     assert!(placement::moved(&without, &back) <= share + 1, "{without:?}\n{back:?}");
 
-    // A wrong entry and a name that stands twice: the others are in force, and these stay where they are pulled.
+    // Add an invalid entry and a duplicate name. The other entries apply, and these two cameras stay on their current
+    // nodes.
     let gate = format!("[[camera]]\nname = \"gate\"\nurl = \"rtsp://{USER}:{PASSWORD}@127.0.0.1:1/x\"\n");
     let twice = the_box.inventory(["yard", "yard"]);
     let good = the_box.inventory(NAMES.into_iter().filter(|name| !["gate", "yard"].contains(name)));
@@ -125,16 +127,17 @@ async fn a_life_of_cameras(server: ServerBinary) -> Result<()> {
     said(&lab, "camera.url", &left_out).await.context("wrong entries")?;
     assert_eq!(is_placed(&lab, &all).await?, placed);
 
-    // No list of cameras at all: the last one that was stays.
+    // If the file cannot be parsed, the last valid inventory stays in effect.
     replace(&inventory, "[[camera\n")?;
-    said(&lab, "no valid TOML", &left_out).await.context("a file that is cut short")?;
+    said(&lab, "no valid TOML", &left_out).await.context("a truncated file")?;
     assert_eq!(is_placed(&lab, &all).await?, placed);
     says_no_password(&lab).await
 }
 
-/// Waits until all that pull say what is wrong with the inventory, and have all cameras in force but those left out.
+/// Waits until every ingestion node reports an inventory problem containing `what`, and has applied all entries except
+/// `left_out`.
 async fn said(lab: &Lab, what: &str, left_out: &[StreamName]) -> Result<()> {
-    wait_for("what is wrong with the inventory", PATIENCE, async || -> Result<()> {
+    wait_for("the inventory problem to be reported", PATIENCE, async || -> Result<()> {
         for member in members(lab).await?.iter().filter(|member| is_ingestion(member)) {
             let report = member.cameras.as_ref().context("no report")?;
             ensure!(report.problem.as_ref().is_some_and(|problem| problem.contains(what)), "{report:?}");
@@ -154,7 +157,7 @@ fn is_ingestion(member: &MemberView) -> bool {
     member.facts.as_ref().is_some_and(|facts| facts.role == Role::Ingestion)
 }
 
-/// As an operator's tools do it: never half a file.
+/// Replaces the file atomically, as an operator's tools would.
 fn replace(path: &Path, text: &str) -> Result<()> {
     let beside = path.with_extension("new");
     std::fs::write(&beside, text)?;
@@ -165,9 +168,9 @@ async fn members(lab: &Lab) -> Result<Vec<MemberView>> {
     Ok(lab.node(&NodeId::new("dist-1")?)?.agent.fleet().await?.members)
 }
 
-/// The streams that the registry says a node owns.
+/// Returns the streams that a node owns according to the registry.
 async fn registered(lab: &Lab, owner: &NodeId) -> Result<Vec<String>> {
-    let mut redis = lab.redis.as_ref().context("there is a Redis")?.connect().await?;
+    let mut redis = lab.redis.as_ref().context("the cluster has no Redis")?.connect().await?;
     let key = mtxfleet_wire::RegistryKeys::new(&lab::CLUSTER.parse()?).streams();
     let streams: BTreeMap<String, String> = redis::cmd("HGETALL").arg(&key).query_async(&mut redis).await?;
     let owned = |text: &String| -> Result<bool> {
@@ -183,7 +186,7 @@ async fn registered(lab: &Lab, owner: &NodeId) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// What the distribution node has heard that these own.
+/// Returns the streams that these nodes own, as the distribution node sees them.
 async fn streams(lab: &Lab, nodes: &BTreeSet<NodeId>) -> Result<Vec<StreamView>> {
     let streams = lab.node(&NodeId::new("dist-1")?)?.agent.streams().await?;
     Ok(streams.into_iter().filter(|view| view.stream.owned && nodes.contains(&view.node)).collect())
@@ -194,7 +197,7 @@ async fn wait_placed(lab: &Lab, nodes: &BTreeSet<NodeId>, bound: Duration) -> Re
         .await
 }
 
-/// Every camera delivers at the node where the placement has it, and at no other.
+/// Checks that every camera streams from its assigned node and from no other.
 async fn is_placed(lab: &Lab, nodes: &BTreeSet<NodeId>) -> Result<Owners> {
     let mut names: Vec<StreamName> = NAMES.iter().map(|name| StreamName::new(*name)).collect::<Result<_, _>>()?;
     names.push(StreamName::new("away")?);
@@ -215,9 +218,9 @@ async fn is_placed(lab: &Lab, nodes: &BTreeSet<NodeId>) -> Result<Owners> {
     Ok(seen)
 }
 
-/// Those that took the killed node's cameras said so, by name.
+/// Waits for a `camera.taken` event that names the killed node.
 async fn says_taken(lab: &Lab, killed: &NodeId) -> Result<()> {
-    let redis = lab.redis.as_ref().context("there is a Redis")?.url();
+    let redis = lab.redis.as_ref().context("the cluster has no Redis")?.url();
     let mut connection = redis::Client::open(redis)?.get_multiplexed_async_connection().await?;
     let key = mtxfleet_wire::RegistryKeys::new(&lab::CLUSTER.parse()?).event_log();
     wait_for("the event camera.taken", PATIENCE, async || -> Result<()> {
@@ -232,8 +235,8 @@ async fn says_taken(lab: &Lab, killed: &NodeId) -> Result<()> {
     .await
 }
 
-/// Neither logs, nor what agents answer (all of gossip among it), print or keep on disk, nor Redis hold the cameras'
-/// password, plain or as it stands in a header.
+/// Checks that the camera password, in plain text or Base64, does not appear in logs, state files, API responses (which
+/// include all gossip), command output or Redis.
 async fn says_no_password(lab: &Lab) -> Result<()> {
     let mut texts: Vec<(String, Vec<u8>)> = Vec::new();
     let mut folders = vec![lab.folder().to_owned()];
@@ -244,14 +247,14 @@ async fn says_no_password(lab: &Lab) -> Result<()> {
             match path.is_dir() {
                 true => folders.push(path),
                 false if is_source => {}
-                // Programs put files in others' places.
+                // A file may be replaced or removed during the scan.
                 false => texts.push((path.display().to_string(), std::fs::read(&path).unwrap_or_default())),
             }
         }
     }
     ensure!(
         texts.iter().any(|(place, _)| place.contains("ingest-1/state")),
-        "no state of an agent: {:?}",
+        "no agent state was found in {:?}",
         lab.folder()
     );
     let client = reqwest::Client::new();
@@ -281,8 +284,8 @@ async fn says_no_password(lab: &Lab) -> Result<()> {
             texts.push((format!("mtxfleet {command}"), [output.stdout, output.stderr].concat()));
         }
     }
-    let mut redis = lab.redis.as_ref().context("there is a Redis")?.connect().await?;
-    // What DUMP gives is then plain.
+    let mut redis = lab.redis.as_ref().context("the cluster has no Redis")?.connect().await?;
+    // Disable compression, so that DUMP returns searchable text.
     let _: String = redis::cmd("CONFIG").arg(&["SET", "rdbcompression", "no"]).query_async(&mut redis).await?;
     let keys: Vec<String> = redis::cmd("KEYS").arg("*").query_async(&mut redis).await?;
     ensure!(keys.iter().any(|key| key.ends_with(":streams")), "{keys:?}");
@@ -294,7 +297,7 @@ async fn says_no_password(lab: &Lab) -> Result<()> {
     for (place, text) in texts {
         for secret in [PASSWORD, &basic] {
             let holds = text.windows(secret.len()).any(|part| part == secret.as_bytes());
-            ensure!(!holds, "{place} holds the cameras' password");
+            ensure!(!holds, "{place} contains the camera password");
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! In the hour that comes twice, recordings stay as long as they should.
+//! Tests that MediaMTX does not delete recordings early during the repeated hour at the end of daylight saving time.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -15,7 +15,7 @@ const UNIT: &str = include_str!("../../packaging/systemd/mediamtx.service");
 struct Recorder {
     _server: Process,
     _camera: OddCamera,
-    /// The first file that it wrote.
+    /// The first file that the server recorded.
     first: std::path::PathBuf,
 }
 
@@ -36,7 +36,7 @@ impl Recorder {
         }
         let server = recipe.start(folder)?;
         let camera =
-            wait_for("a camera to be taken", PATIENCE, async || OddCamera::start(rtsp, "a", Habit::None).await);
+            wait_for("the server to accept the camera", PATIENCE, async || OddCamera::start(rtsp, "a", Habit::None).await);
         let camera = camera.await?;
         let first = wait_for("a recording", PATIENCE, async || -> Result<_> {
             let files = std::fs::read_dir(recordings.join("a"))?.collect::<Result<Vec<_>, _>>()?;
@@ -58,7 +58,7 @@ async fn recordings_are_not_deleted_at_once_in_the_hour_that_comes_twice() -> Re
     let folder = tempfile::tempdir()?;
     let new_york = folder.path().join("zone");
     let ago = |time: Duration| SystemTime::now() - time;
-    // Summer began half a year ago, and has just ended.
+    // Daylight saving time started half a year ago and has just ended.
     zone::write(&new_york, -5, &[ago(Duration::from_secs(180 * 86_400)), ago(Duration::from_secs(60))])?;
     let on_the_machine = ("TZ", new_york.to_str().context("text")?);
     let by_the_unit = UNIT.lines().filter_map(|line| line.strip_prefix("Environment=")?.split_once('='));
@@ -69,11 +69,11 @@ async fn recordings_are_not_deleted_at_once_in_the_hour_that_comes_twice() -> Re
         Recorder::start(&server.path, "ours", folder.path(), &environment),
     )?;
     wait_for("old recordings to be deleted", PATIENCE, async || -> Result<()> {
-        ensure!(!control.first.exists(), "the control keeps what is an hour old by its name");
+        ensure!(!control.first.exists(), "the control server still has a file whose name makes it look an hour old");
         Ok(())
     })
     .await?;
-    // Both look every ten seconds, and were started at once.
+    // Both servers clean up every ten seconds and started together, so a short wait is enough.
     tokio::time::sleep(Duration::from_secs(2)).await;
     ensure!(ours.first.exists(), "{} was deleted", ours.first.display());
     Ok(())

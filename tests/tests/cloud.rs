@@ -1,4 +1,4 @@
-//! A fleet that grows and shrinks by itself through the local cloud.
+//! Tests automatic scaling of a fleet through the local cloud.
 
 use std::time::{Duration, Instant};
 
@@ -20,10 +20,10 @@ use serde_json::json;
 const UP_WINDOW: Duration = Duration::from_secs(1);
 const DOWN_WINDOW: Duration = Duration::from_secs(6);
 
-/// A node carries four readers here.
+/// The number of readers per node in the scaling policy.
 const PER_NODE: u32 = 4;
 
-/// A whole cycle: windows, launch, drain, and a machine that has other things to do.
+/// Covers a whole scaling cycle (windows, launch and drain) on a busy machine.
 const CYCLE: Duration = Duration::from_secs(120);
 
 async fn lab_with(cloud: CloudSettings, redis: Keeps) -> Lab {
@@ -34,14 +34,14 @@ async fn lab_with(cloud: CloudSettings, redis: Keeps) -> Lab {
     };
     let server = server_binary::find_stand_in().expect("built");
     let builder = Lab::builder().cameras([CameraKind::H264]).settings(settings).server(server).redis(Some(redis));
-    builder.cloud(cloud).start().await.expect("a fleet")
+    builder.cloud(cloud).start().await.expect("the fleet starts")
 }
 
 fn settings() -> CloudSettings {
     CloudSettings { policy: CloudSettings::policy(PER_NODE, UP_WINDOW, DOWN_WINDOW), ..CloudSettings::default() }
 }
 
-/// So many plain readers of the camera, each of which receives.
+/// Starts `count` plain readers and waits until each receives frames.
 async fn viewers(lab: &Lab, count: usize) -> Vec<ReconnectingReader> {
     let viewers: Vec<_> = (0..count).map(|_| lab.plain_reader("cam1")).collect();
     for viewer in &viewers {
@@ -58,20 +58,20 @@ async fn two_cycles_of_growing_and_shrinking_by_an_operators_commands_cost_worke
     let steady = 3;
     let by_commands = std::process::Command::new("curl").arg("--version").output().is_ok();
     if !by_commands {
-        notes::skipped("the exec cloud on a whole fleet", "no curl for the commands of the test; driver local instead");
+        notes::skipped("the exec cloud on a whole fleet", "curl is not installed, so the local driver was used instead");
     }
     let cloud = CloudSettings { by_commands, ..cycles::cloud(steady) };
     let builder = Lab::builder().cameras([CameraKind::H264WithBFrames]).settings(cycles::settings()).cloud(cloud);
-    let lab = builder.start().await.expect("a fleet");
+    let lab = builder.start().await.expect("the fleet starts");
     let audience = Audience::gather(&lab, each).await.expect("readers");
     let mut done = Vec::new();
     for number in 1..=2 {
         let cycle = cycles::run(&lab, &audience).await;
         done.push(cycle.unwrap_or_else(|error| panic!("cycle {number}: {error:#}")));
     }
-    let results = audience.finish().await.expect("comparable");
+    let results = audience.finish().await.expect("the frames can be compared");
     notes::ran(&format!(
-        "two cycles of a cluster by commands, on {}: {done:?}; plain readers lost {}",
+        "two scaling cycles with the exec driver, on {}: {done:?}; plain readers lost {} frames",
         lab.server.kind,
         results.lost_by_control()
     ));
@@ -79,28 +79,28 @@ async fn two_cycles_of_growing_and_shrinking_by_an_operators_commands_cost_worke
     assert_eq!(results.imperfect().collect::<Vec<_>>().len(), 0, "{:#?}", results.workers);
     assert!(results.missed_by_control() > 0, "a control that loses nothing proves nothing: {:#?}", results.control);
     let handovers = results.workers.iter().filter_map(|row| row.counters).map(|counters| counters.handovers);
-    assert!(handovers.sum::<u64>() >= 2, "workers were on the nodes that went");
+    assert!(handovers.sum::<u64>() >= 2, "the removed nodes must have had workers");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_step_of_the_load_reaches_the_cloud_a_second_after_its_window() {
     let _turn = lab::turn().await;
     let lab = lab_with(CloudSettings { max: 6, ..settings() }, Keeps::Nothing).await;
-    // What is asked for is measured, so nothing need come of it.
-    lab.cloud().expect("it has one").faults(&json!({ "launch_nothing": true })).await.expect("told");
+    // Only the time of the request is measured, so the cloud does not need to launch anything.
+    lab.cloud().expect("it is configured").faults(&json!({ "launch_nothing": true })).await.expect("the simulated cloud accepts the faults");
     let mut crowd = viewers(&lab, 8).await;
-    // On a new Redis the first leader waits for one lease before it acts.
+    // With an empty Redis, the first leader waits for one lease period before it acts.
     leadership::wait_reason(&lab, Role::Distribution, "ask for 2 node(s)", PATIENCE).await.expect("it decides");
     let mut late = Vec::new();
     for size in 3..=6 {
         let step: Vec<_> = (0..PER_NODE).map(|_| lab.plain_reader("cam1")).collect();
-        let asked = cycles::asked_after(&lab, &step, size).await.expect("asked for");
+        let asked = cycles::asked_after(&lab, &step, size).await.expect("it is configured");
         late.push(asked.saturating_sub(UP_WINDOW));
         crowd.extend(step);
     }
     late.sort();
     notes::ran(&format!("load step to cloud call, after its window of {UP_WINDOW:?}, four times: {late:.2?}"));
-    // The others are at the mercy of a busy machine; bench `load_step` has many.
+    // Check only the fastest, because a busy machine delays the others. The `load_step` benchmark takes many samples.
     assert!(late[0] <= Duration::from_secs(1), "{late:?}");
 }
 
@@ -108,14 +108,14 @@ async fn a_step_of_the_load_reaches_the_cloud_a_second_after_its_window() {
 async fn what_a_killed_orchestrator_did_not_get_is_asked_for_once_by_its_successor() {
     let _turn = lab::turn().await;
     let lab = lab_with(settings(), Keeps::Nothing).await;
-    let cloud = lab.cloud().expect("it has one");
+    let cloud = lab.cloud().expect("it is configured");
     let leader = wait_for("a leader", CYCLE, async || lab.cloud_leader().await).await.expect("elected");
-    // The cloud does not hear the call: as if the caller had died before it.
-    cloud.faults(&json!({ "fail_desired": true })).await.expect("told");
+    // The cloud fails the call, which has the same effect as the caller dying before making it.
+    cloud.faults(&json!({ "fail_desired": true })).await.expect("the simulated cloud accepts the faults");
     let crowd = viewers(&lab, 10).await;
-    leadership::wait_reason(&lab, Role::Distribution, "the cloud failed", CYCLE).await.expect("asked for in vain");
+    leadership::wait_reason(&lab, Role::Distribution, "the cloud failed", CYCLE).await.expect("the request failed");
     cloud.kill(&leader.id, "agent").expect("it runs");
-    cloud.faults(&json!({})).await.expect("told");
+    cloud.faults(&json!({})).await.expect("the simulated cloud accepts the faults");
     let killed = Instant::now();
     wait_for("the successor to ask", CYCLE, async || -> Result<()> {
         let desired = cloud.group().await?.desired;
@@ -123,12 +123,12 @@ async fn what_a_killed_orchestrator_did_not_get_is_asked_for_once_by_its_success
         Ok(())
     })
     .await
-    .expect("asked for");
+    .expect("it is configured");
     notes::ran(&format!("a successor asked the cloud {:.1?} after the kill", killed.elapsed()));
     drop(crowd);
-    // And then, since nobody is there, it shrinks again: never more than three.
+    // Without readers the cluster scales in again. It must never have more than three instances.
     let mut most = 0;
-    wait_for("the least again", CYCLE, async || -> Result<()> {
+    wait_for("the minimum size", CYCLE, async || -> Result<()> {
         let group = cloud.group().await?;
         most = most.max(group.instances.len());
         ensure!(group.desired == 2 && group.instances.len() == 2, "{group:?}");
@@ -136,7 +136,7 @@ async fn what_a_killed_orchestrator_did_not_get_is_asked_for_once_by_its_success
     })
     .await
     .expect("it shrinks");
-    assert_eq!(most, 3, "no double growth");
+    assert_eq!(most, 3, "the cluster must not scale out twice");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -145,20 +145,20 @@ async fn without_redis_nothing_shrinks_the_cluster_still_grows_and_all_catches_u
     let mut lab = lab_with(settings(), Keeps::Everything).await;
     let crowd = viewers(&lab, 10).await;
     lab.wait_cloud_nodes(3, CYCLE).await.expect("it grows");
-    lab.redis.as_mut().expect("it has one").process.kill();
+    lab.redis.as_mut().expect("it is configured").process.kill();
     drop(crowd);
-    // Twice the window in which it would shrink.
+    // Wait for twice the scale-in window.
     let until = Instant::now() + 2 * DOWN_WINDOW;
     while Instant::now() < until {
-        let group = lab.cloud().expect("it has one").group().await.expect("it answers");
+        let group = lab.cloud().expect("it is configured").group().await.expect("it answers");
         assert_eq!((group.desired, group.instances.len()), (3, 3), "nothing shrinks without Redis");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     let crowd = viewers(&lab, 14).await;
     lab.wait_cloud_nodes(4, CYCLE).await.expect("it grows without Redis");
-    assert_eq!(lab.cloud().expect("it has one").group().await.expect("it answers").desired, 4);
-    lab.redis.as_mut().expect("it has one").restart().await.expect("Redis is back");
+    assert_eq!(lab.cloud().expect("it is configured").group().await.expect("it answers").desired, 4);
+    lab.redis.as_mut().expect("it is configured").restart().await.expect("Redis is back");
     drop(crowd);
-    let cloud = lab.cloud().expect("it has one");
-    cloud.wait_size(2, 2 * CYCLE).await.expect("all catches up");
+    let cloud = lab.cloud().expect("it is configured");
+    cloud.wait_size(2, 2 * CYCLE).await.expect("the cluster scales in once Redis is back");
 }

@@ -1,4 +1,5 @@
-//! A cloud that misbehaves in every way, and an orchestrator that is frozen meanwhile and comes back with its old plan.
+//! Tests scaling with a cloud that misbehaves in every supported way, while the orchestrator is frozen and later
+//! resumes with its outdated plan.
 
 use std::time::{Duration, Instant};
 
@@ -22,16 +23,17 @@ const BOOT_DEADLINE: Duration = Duration::from_secs(8);
 
 const FROZEN_FOR: Duration = Duration::from_secs(30);
 
-/// A lease lasts 6 s; who follows it needs some of the machine's time. Bench `failover` holds the figure itself.
+/// A lease lasts 6 s, and the successor needs extra time on a busy machine. The `failover` benchmark checks the exact
+/// time.
 const AFTER_FREEZE: Duration = Duration::from_secs(12);
 
-/// Four a node: four nodes are wanted.
+/// At four readers per node, this needs four nodes.
 const READERS: usize = 13;
 const WANTED: u32 = 4;
 
-/// As the ingestion node sees it.
+/// Returns the orchestrator's state as the ingestion node sees it.
 async fn orchestrator(lab: &Lab) -> Result<OrchestratorView> {
-    lab.of_role(Role::Ingestion).next().context("one")?.agent.orchestrator(ROLE).await
+    lab.of_role(Role::Ingestion).next().context("there is none")?.agent.orchestrator(ROLE).await
 }
 
 async fn wait_group(lab: &Lab, desired: u32, instances: usize) {
@@ -41,12 +43,12 @@ async fn wait_group(lab: &Lab, desired: u32, instances: usize) {
         ensure!((group.desired, group.instances.len()) == (desired, instances), "{group:?}");
         Ok(())
     });
-    there.await.expect("so it is");
+    there.await.expect("the group reaches that size");
 }
 
-/// What orchestrators wrote to the registry, oldest first.
+/// Returns the decisions that orchestrators wrote to the registry, oldest first.
 async fn decided(lab: &Lab) -> Result<Vec<DecisionView>> {
-    let mut connection = lab.redis.as_ref().context("it has one")?.connect().await?;
+    let mut connection = lab.redis.as_ref().context("it is not configured")?.connect().await?;
     let key = format!("mtxfleet:{{{CLUSTER}}}:decisions");
     let entries: redis::streams::StreamRangeReply =
         redis::cmd("XRANGE").arg(key).arg("-").arg("+").query_async(&mut connection).await?;
@@ -71,23 +73,23 @@ async fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_m
     };
     let server = server_binary::find_stand_in().expect("built");
     let builder = Lab::builder().cameras([CameraKind::H264]).server(server).settings(node);
-    let lab = builder.redis(Some(Keeps::Nothing)).cloud(settings).start().await.expect("a fleet");
-    let cloud = lab.cloud().expect("it has one");
+    let lab = builder.redis(Some(Keeps::Nothing)).cloud(settings).start().await.expect("the fleet starts");
+    let cloud = lab.cloud().expect("it is configured");
     let frozen = wait_for("a leader", PATIENCE, async || lab.cloud_leader().await).await.expect("elected");
     let planned = wait_for("a plan", PATIENCE, async || orchestrator(&lab).await?.plan.context("none"));
     let old_plan = planned.await.expect("planned").id;
     let nodes = lab.cloud_nodes().await.expect("listed");
     let other = nodes.into_iter().find(|node| node.id != frozen.id).expect("two");
 
-    // Thirteen readers at a node that carries four, from a moment on in which the leader hangs and the cloud lists a half.
-    // It will not end the instance that hangs either, so that this one comes back.
+    // Freeze the leader, make the cloud return partial listings, and put thirteen readers on a node sized for four. The
+    // cloud also refuses to terminate the frozen instance, so that it can resume later.
     let kept = json!({ "refuse_end": "it is needed", "refuse_end_of": frozen.instance });
     let and_kept = |faults: serde_json::Value| {
         let mut all = kept.clone();
         all.as_object_mut().expect("one").extend(faults.as_object().expect("one").clone());
         all
     };
-    cloud.faults(&and_kept(json!({ "half_list": true }))).await.expect("told");
+    cloud.faults(&and_kept(json!({ "half_list": true }))).await.expect("the simulated cloud accepts the faults");
     cloud.signal_node(&frozen.id, libc::SIGSTOP).expect("it runs");
     let frozen_at = Instant::now();
     let crowd: Vec<_> =
@@ -102,30 +104,31 @@ async fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_m
     let followed = frozen_at.elapsed();
     assert!(followed <= AFTER_FREEZE, "another acted only after {followed:?}");
 
-    // A part of a listing: nothing is asked for on it.
-    wait_reason(&lab, ROLE, "does not say that these are all", WITHIN).await.expect("said");
-    wait_reason(&lab, ROLE, "ask for 4 node(s)", WITHIN).await.expect("said");
+    // The orchestrator must not request anything based on a partial listing.
+    wait_reason(&lab, ROLE, "does not say that these are all", WITHIN).await.expect("it is reported");
+    wait_reason(&lab, ROLE, "ask for 4 node(s)", WITHIN).await.expect("it is reported");
     assert_eq!(cloud.said("told how many").expect("a log"), Vec::<String>::new());
 
-    // It takes the number and launches nothing. It keeps the dead one, whose place is filled. Then it fails and throttles, too.
-    cloud.faults(&and_kept(json!({ "launch_nothing": true }))).await.expect("told");
-    wait_reason(&lab, ROLE, "it is needed", WITHIN).await.expect("said");
+    // The cloud accepts the desired capacity but launches nothing. It keeps the frozen instance, so one extra is
+    // requested. Then its calls also fail and are throttled.
+    cloud.faults(&and_kept(json!({ "launch_nothing": true }))).await.expect("the simulated cloud accepts the faults");
+    wait_reason(&lab, ROLE, "it is needed", WITHIN).await.expect("it is reported");
     wait_group(&lab, WANTED + 1, 2).await;
-    cloud.faults(&and_kept(json!({ "fail": 2, "throttle": 1, "launch_nothing": true }))).await.expect("told");
-    wait_reason(&lab, ROLE, "failed, as told", WITHIN).await.expect("said");
-    wait_reason(&lab, ROLE, "too many calls, as told", WITHIN).await.expect("said");
+    cloud.faults(&and_kept(json!({ "fail": 2, "throttle": 1, "launch_nothing": true }))).await.expect("the simulated cloud accepts the faults");
+    wait_reason(&lab, ROLE, "failed, as told", WITHIN).await.expect("it is reported");
+    wait_reason(&lab, ROLE, "too many calls, as told", WITHIN).await.expect("it is reported");
     let why = "the cloud has 2 instances where 5 are desired, and has launched none";
-    wait_reason(&lab, ROLE, why, WITHIN).await.expect("said");
+    wait_reason(&lab, ROLE, why, WITHIN).await.expect("it is reported");
 
-    // It launches two for each.
-    cloud.faults(&and_kept(json!({ "launch_twice": true }))).await.expect("told");
+    // The cloud launches two instances for each one requested.
+    cloud.faults(&and_kept(json!({ "launch_twice": true }))).await.expect("the simulated cloud accepts the faults");
     wait_group(&lab, WANTED + 1, 8).await;
-    cloud.faults(&kept).await.expect("told");
-    wait_reason(&lab, ROLE, "instances where 5 are desired", WITHIN).await.expect("said");
+    cloud.faults(&kept).await.expect("the simulated cloud accepts the faults");
+    wait_reason(&lab, ROLE, "instances where 5 are desired", WITHIN).await.expect("it is reported");
     let told = cloud.said("told how many").expect("a log").len();
-    assert!(told <= 3, "{told} calls for what was missing");
+    assert!(told <= 3, "{told} capacity requests were made");
 
-    // What the frozen one wanted is of a term that is over.
+    // The frozen leader's plan belongs to an expired term.
     while frozen_at.elapsed() < FROZEN_FOR {
         assert_eq!(orchestrator(&lab).await.expect("it answers").epoch, epoch, "one term, all along");
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -134,7 +137,7 @@ async fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_m
     cloud.signal_node(&frozen.id, libc::SIGCONT).expect("it is there");
     wait_for("the one that was frozen to follow", PATIENCE, async || -> Result<()> {
         let view = frozen.api.orchestrator(ROLE).await?;
-        // It may be the first that is drained.
+        // The node is idle if it is the first to be drained.
         let follows = matches!(view.standing, StandingView::Following | StandingView::Idle);
         ensure!(follows && view.epoch == epoch, "{:?}, epoch {:?}: {}", view.standing, view.epoch, view.why);
         let plan = view.plan.context("it knows of one")?.id;
@@ -144,15 +147,15 @@ async fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_m
     .await
     .expect("it follows");
 
-    // Of the eight nodes that there were then four are wanted: what is too much is drained, one at a time.
-    cloud.faults(&json!({})).await.expect("told");
+    // Only four of the eight nodes are needed, so the surplus is drained one node at a time.
+    cloud.faults(&json!({})).await.expect("the simulated cloud accepts the faults");
     wait_group(&lab, WANTED, WANTED as usize).await;
     lab.wait_cloud_nodes(WANTED as usize, WITHIN).await.expect("all of them serve");
     let started = cloud.said("starting").expect("a log");
     assert_eq!(started.len(), 2 + 6, "three were missing, and the cloud launched each twice: {started:#?}");
     drop(crowd);
 
-    // Every term had one orchestrator, and none was written to after the next.
+    // Each term had one orchestrator, and no decision was written under a term after the next one began.
     let decided = decided(&lab).await.expect("kept");
     for pair in decided.iter().filter(|decision| decision.role == ROLE).collect::<Vec<_>>().windows(2) {
         let in_order = pair[0].epoch < pair[1].epoch || (pair[0].epoch, &pair[0].by) == (pair[1].epoch, &pair[1].by);
@@ -171,7 +174,7 @@ async fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_m
         assert!(text.contains(part), "{part} in\n{text}{}", String::from_utf8_lossy(&shown.stderr));
     }
     notes::ran(&format!(
-        "an orchestrator frozen for {:.0} s, and a cloud that misbehaves: another acts after {followed:.1?}",
+        "an orchestrator frozen for {:.0} s with a faulty cloud: its successor acted after {followed:.1?}",
         frozen_for.as_secs_f64()
     ));
 }

@@ -1,5 +1,6 @@
-//! Every command of the manual works. Those of `mtxfleet` are run here as they stand on their page, on a fleet of this machine; of
-//! each other one it is said which test runs it. AWS's own are typed for moto, never in an account, and their page says so.
+//! Checks that every command in the manual works. `mtxfleet` commands run against a local fleet, with only names and
+//! addresses substituted. For every other command, a table names the test that covers it. AWS CLI commands run against
+//! moto and never in a real account, and their page must say so.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use super::aws_contract::{install_moto, start_moto};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// How commands begin that are run here.
+/// The prefixes of the commands that this file runs.
 const HERE: [&str; 9] = [
     "mtxfleet ",
     "target/debug/mtxfleet ",
@@ -33,14 +34,15 @@ const HERE: [&str; 9] = [
     "echo ",
 ];
 
-/// How others begin, the file of the test that runs them, and how they stand there; empty: as in the manual.
+/// Commands that other tests cover: the command's prefix, the test's file, and text that the file must contain. Empty
+/// text means the command itself.
 const ELSEWHERE: &[(&str, &str, &str)] = &[
     ("make demo", "tests/tests/documented.rs", "\"mtxfleet-demo\""),
     ("make test", ".ci/run", "exec make test"),
     ("make deb", "Makefile", "image-test: deb"),
     ("make wheel", "Makefile", "release-test: setup deb wheel"),
-    ("python3 -m venv", "tests/src/lab/python.rs", "[\"-m\", \"venv\"]"),
-    ("venv/bin/pip install \"$(ls", "tests/src/lab/python.rs", "[\"install\", "),
+    ("python3 -m venv", "tests/src/cluster/python.rs", "[\"-m\", \"venv\"]"),
+    ("venv/bin/pip install \"$(ls", "tests/src/cluster/python.rs", "[\"install\", "),
     ("venv/bin/pip install \"mtxfleet[av] @ git+", "tests/tests/installed.rs", "#subdirectory=agent/ai-client/python"),
     ("packer build", "packaging/check.sh", "packer validate"),
     ("docker ", "packaging/tests/image_test.py", "host.compose("),
@@ -52,22 +54,22 @@ const ELSEWHERE: &[(&str, &str, &str)] = &[
     ("mtxfleet init", "packaging/tests/image_test.py", "mtxfleet init --role ingestion --advertise"),
     ("ssh root@10.0.0.5 mtxfleet invite", "packaging/tests/image_test.py", "mtxfleet invite | mtxfleet init --from - "),
     ("curl -L https://github.com/bluenviron", "tests/src/server_binary.rs", "bluenviron/mediamtx/releases/download"),
-    ("mtxfleet forget", "tests/tests/verdict.rs", "\"forget\", \"cam1\""),
+    ("mtxfleet forget", "tests/tests/health_summary.rs", "\"forget\", \"cam1\""),
     ("mtxfleet renew", "tests/tests/renewal.rs", "[\"renew\", \"distribution\""),
-    ("mtxfleet hash-password", "tests/tests/doors/mod.rs", "\"hash-password\""),
-    ("mtxfleet local-cloud", "tests/src/lab/cloud.rs", "[\"local-cloud\", \"--config\"]"),
-    // Minutes, where the program is not optimised.
+    ("mtxfleet hash-password", "tests/tests/access_control/mod.rs", "\"hash-password\""),
+    ("mtxfleet local-cloud", "tests/src/cluster/cloud.rs", "[\"local-cloud\", \"--config\"]"),
+    // These take minutes in an unoptimised build.
     ("mtxfleet simulate --frontier", "agent/src/policy/simulate/tests.rs", "frontiers("),
     ("mtxfleet simulate --seed", "agent/src/policy/simulate/tests.rs", "[\"--seed\", "),
-    ("haproxy -f", "tests/src/lab/balancer.rs", "[\"-db\", \"-f\"]"),
+    ("haproxy -f", "tests/src/cluster/balancer.rs", "[\"-db\", \"-f\"]"),
     ("gst-launch-1.0", "tests/tests/relay_clients/mod.rs", "gst-launch-1.0"),
-    ("cloud=127.0.0.1:8770", "tests/src/lab/cloud.rs", "groups/{}"),
-    ("curl $cloud", "tests/src/lab/cloud.rs", "groups/{}"),
-    ("curl -X PUT $cloud", "tests/src/lab/cloud.rs", "groups/{}/desired"),
-    ("curl -X POST $cloud", "tests/src/lab/cloud/files.rs", "-X POST \"$group/end\""),
+    ("cloud=127.0.0.1:8770", "tests/src/cluster/cloud.rs", "groups/{}"),
+    ("curl $cloud", "tests/src/cluster/cloud.rs", "groups/{}"),
+    ("curl -X PUT $cloud", "tests/src/cluster/cloud.rs", "groups/{}/desired"),
+    ("curl -X POST $cloud", "tests/src/cluster/cloud/files.rs", "-X POST \"$group/end\""),
 ];
 
-/// Commands that stay until they are ended, and what they say when they work.
+/// Commands that run until they are stopped, each with output that shows that it works.
 const STAY: [(&str, &str); 5] = [
     ("mtxfleet balancer", "Loading success"),
     ("mtxfleet relay", "streams are at rtsp://"),
@@ -76,10 +78,10 @@ const STAY: [(&str, &str); 5] = [
     ("ffmpeg -rtsp_transport", "Output #0"),
 ];
 
-/// A simulation takes half a minute of a processor, where the program is not optimised.
+/// A simulation takes 30 seconds of CPU time in an unoptimised build.
 const ENDS_WITHIN: Duration = Duration::from_secs(300);
 
-/// What stands in AWS's commands for what only the reader knows, and what it is on moto.
+/// The placeholders in the AWS CLI commands, and their replacements for moto.
 const ON_MOTO: [(&str, &str); 5] = [
     ("packaging/aws/fleet.yaml", "fleet.yaml"),
     ("deploy ...", "deploy --template-file fleet.yaml --stack-name berlin --capabilities CAPABILITY_IAM"),
@@ -88,7 +90,7 @@ const ON_MOTO: [(&str, &str); 5] = [
     (" i-...", " $(aws ec2 describe-instances --query Reservations[0].Instances[0].InstanceId --output text)"),
 ];
 
-/// In place of the template's resources, of which moto does not know all.
+/// Replaces the template's resources, because moto does not support all of them.
 const STACK: &str = r#"
 Resources:
   Machine:
@@ -106,7 +108,7 @@ fn is_of_aws(line: &Line) -> bool {
     line.text.split_whitespace().any(|word| word.trim_start_matches("$(").trim_start_matches("\"$(") == "aws")
 }
 
-/// The commands of a line one by one, without AWS's.
+/// Returns the manual's commands, split at `&&`, without the AWS CLI commands.
 fn commands() -> Vec<Line> {
     let lines = manual::commands(Path::new(ROOT)).into_iter().filter(|line| !is_of_aws(line));
     let one_by_one = |line: Line| {
@@ -121,7 +123,7 @@ fn elsewhere(command: &str) -> Option<&'static (&'static str, &'static str, &'st
 }
 
 /// # Panics
-/// When a command has no test.
+/// Panics if a command has no test.
 pub fn no_command_of_the_manual_is_without_a_test() {
     let read = |file: &str| std::fs::read_to_string(Path::new(ROOT).join(file)).expect(file);
     let commands = commands();
@@ -132,23 +134,23 @@ pub fn no_command_of_the_manual_is_without_a_test() {
                 assert!(read(file).contains(there), "{page}: {text}: {file} does not have {there:?}");
             }
             None => {
-                // Nothing of this machine but what a fleet is given here.
+                // Commands that run here must not use absolute paths outside /etc/mtxfleet.
                 let is_foreign = |word: &str| word.starts_with('/') && !word.starts_with("/etc/mtxfleet");
                 let is_here = HERE.iter().any(|begins| text.starts_with(begins));
                 let is_good = is_here && !text.split_whitespace().any(is_foreign);
-                assert!(is_good, "{page}: {text}: say in tests/tests/documented.rs which test runs it");
+                assert!(is_good, "{page}: {text}: name the test that runs this command in tests/tests/documented.rs");
             }
         }
     }
     for (begins, ..) in ELSEWHERE {
-        assert!(commands.iter().any(|line| line.text.starts_with(begins)), "{begins}: the manual has it no more");
+        assert!(commands.iter().any(|line| line.text.starts_with(begins)), "{begins}: this command is no longer in the manual");
     }
     for page in manual::commands(Path::new(ROOT)).iter().filter(|line| is_of_aws(line)).map(|line| &line.page) {
         assert!(read(page).contains("never in an account"), "{page} does not say that AWS's commands were never run");
     }
 }
 
-/// Where the commands are typed: what they name lies there, as on a node's machine in `/etc/mtxfleet`.
+/// The working directory for the commands. It holds the files that they refer to, like `/etc/mtxfleet` on a real node.
 struct Desk<'a> {
     lab: &'a Lab,
     folder: tempfile::TempDir,
@@ -171,7 +173,7 @@ impl<'a> Desk<'a> {
         let mut openssl = std::process::Command::new(programs::find("openssl")?);
         let made = openssl.args(certificate.split_whitespace()).current_dir(folder.path()).output()?;
         ensure!(made.status.success(), "{made:?}");
-        // These outlive `mtxfleet balancer` on purpose, and must not outlive this test.
+        // These children normally outlive `mtxfleet balancer`. Wrap them so that they cannot outlive the test.
         std::fs::create_dir(at("bin"))?;
         for (name, program) in
             [("bin/haproxy", programs::find("haproxy")?), ("bin/rtsp", programs::of_workspace("mtxfleet")?)]
@@ -186,7 +188,8 @@ impl<'a> Desk<'a> {
         Ok(Self { lab, folder, typed: 0 })
     }
 
-    /// The command with the names and addresses of this fleet. Longer ones stand before what is in them.
+    /// Substitutes this fleet's names and addresses into a command. A pattern must come before any shorter pattern that
+    /// it contains.
     fn here(&self, command: &str) -> Result<String> {
         let (lab, mut loopback) = (self.lab, Loopback::next());
         let (agent, live) = (lab.nodes[0].agent.url(), lab.balancer.live);
@@ -212,7 +215,7 @@ impl<'a> Desk<'a> {
             ("rtsp://viewer:PASSWORD@10.0.0.5:9554/cam1", format!("rtsp://{live}/cam1")),
             ("rtsp://10.0.0.5:9554", format!("rtsp://{live}")),
             ("rtsp://127.0.0.1:8654/cam1", format!("rtsp://{live}/cam1")),
-            // Which needs no window.
+            // ffprobe needs no window.
             ("ffplay ", "ffprobe ".to_owned()),
             ("m2-distribution", "dist-2".to_owned()),
         ];
@@ -223,7 +226,7 @@ impl<'a> Desk<'a> {
         for port in [8554, 9554, 9888, 9889, 9322, 8443, 443] {
             text = text.replace(&format!("0.0.0.0:{port}"), &loopback.port()?.to_string());
         }
-        ensure!(!text.contains("rtsp://10.") && !text.contains("@10."), "it would leave this machine");
+        ensure!(!text.contains("rtsp://10.") && !text.contains("@10."), "the command would connect to another machine");
         Ok(text)
     }
 
@@ -239,10 +242,10 @@ impl<'a> Desk<'a> {
         self.typed += 1;
         let command = self.here(&line.text)?;
         let words: Vec<&str> = command.split(' ').collect();
-        // Without a name it is that of the agent which is asked.
+        // Without a node name, the command applies to the queried agent's node.
         let node =
             words.get(2).filter(|word| !word.starts_with("--")).map_or(self.lab.nodes[0].id.as_str(), |name| name);
-        // Whoever drains a node has one in service, and whoever brings one back has drained it.
+        // `drain` needs a node that is in service, and `undrain` needs one that is drained.
         match words[..] {
             ["mtxfleet", "drain", ..] => self.bring_back(node).await?,
             ["mtxfleet", "undrain", ..] => drop(self.order(&["drain", node, "--wait", "--force"]).await?),
@@ -253,8 +256,8 @@ impl<'a> Desk<'a> {
             return until_it_says(&mut staying, says, PATIENCE).await;
         }
         let mut run = self.recipe(&command)?.start(&self.lab.logs())?;
-        let status = wait_for("its end", ENDS_WITHIN, async || run.ended().context("it goes on")).await?;
-        // A fleet on which so much is tried may have something to tell.
+        let status = wait_for("the command to exit", ENDS_WITHIN, async || run.ended().context("it goes on")).await?;
+        // After so many commands the fleet may report problems, so accept those exit codes.
         let is_verdict = command.ends_with("status --check") && matches!(status.code(), Some(4 | 5));
         ensure!(status.success() || is_verdict, "{status}: {}", run.log_tail());
         if let ["mtxfleet", "drain" | "undrain", ..] = words[..] {
@@ -270,7 +273,7 @@ impl<'a> Desk<'a> {
 
     async fn bring_back(&self, node: &str) -> Result<()> {
         let id = NodeId::new(node)?;
-        // A drain that is in cleanup ends first.
+        // Retry, because a drain in its cleanup phase must finish first.
         wait_for(format!("{node} to be back"), PATIENCE, async || {
             self.order(&["undrain", node]).await?;
             self.lab.wait_in_service(&id, Duration::from_secs(5)).await
@@ -291,8 +294,8 @@ async fn until_it_says(process: &mut Process, says: &str, bound: Duration) -> Re
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_command_of_the_manual_works_as_it_stands() {
     let _turn = lab::turn().await;
-    let lab = Lab::builder().ingestion(2).distribution(4).cameras([CameraKind::H264]).start().await.expect("a fleet");
-    let mut desk = Desk::new(&lab).expect("all that is named");
+    let lab = Lab::builder().ingestion(2).distribution(4).cameras([CameraKind::H264]).start().await.expect("the fleet starts");
+    let mut desk = Desk::new(&lab).expect("the files that the commands need");
     let mut failed = Vec::new();
     for line in commands().iter().filter(|line| elsewhere(&line.text).is_none()) {
         eprintln!("{}: {}", line.page, line.text);
@@ -306,7 +309,7 @@ async fn every_command_of_the_manual_works_as_it_stands() {
 #[tokio::test]
 async fn the_manuals_commands_for_aws_work_on_moto() {
     let what = "the manual's commands for AWS, on moto";
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let moto = tokio::task::spawn_blocking(install_moto).await.expect("no panic");
     let program = match (moto, Python::install(&["awscli>=1.29,<2"], folder.path()).await) {
         (Ok(program), Ok(_)) => program,
@@ -314,8 +317,8 @@ async fn the_manuals_commands_for_aws_work_on_moto() {
     };
     let (moto, url) = start_moto(program, folder.path()).await.expect("it starts");
     let template = std::fs::read_to_string(format!("{ROOT}/packaging/aws/fleet.yaml")).expect("readable");
-    let (parameters, _) = template.split_once("\nConditions:").expect("parameters stand first");
-    // moto cannot update a stack that has a list among them.
+    let (parameters, _) = template.split_once("\nConditions:").expect("the parameters come first");
+    // moto cannot update a stack that has a list parameter.
     let parameters = parameters.replace("CommaDelimitedList", "String");
     std::fs::write(folder.path().join("fleet.yaml"), parameters + STACK).expect("written");
 
@@ -325,8 +328,8 @@ async fn the_manuals_commands_for_aws_work_on_moto() {
     for (number, Line { page, text }) in lines.enumerate() {
         let command = ON_MOTO.iter().fold(text.clone(), |text, (manual, here)| text.replace(manual, here));
         let recipe =
-            Recipe::new(format!("aws-{number}"), programs::find("bash").expect("there")).args(["-c", &command]);
-        // Nothing of this machine's user, should it have an account.
+            Recipe::new(format!("aws-{number}"), programs::find("bash").expect("it exists")).args(["-c", &command]);
+        // Override HOME, so that the user's real AWS credentials are never used.
         let recipe = recipe.env("HOME", &home).env("PATH", &path).env("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "false");
         let services = ["", "_CLOUDFORMATION", "_EC2", "_AUTO_SCALING"];
         let recipe =
@@ -334,22 +337,22 @@ async fn the_manuals_commands_for_aws_work_on_moto() {
         let recipe = recipe.env("AWS_ACCESS_KEY_ID", "test").env("AWS_SECRET_ACCESS_KEY", "test");
         let recipe = recipe.env("AWS_DEFAULT_REGION", "us-east-1").env("AWS_EC2_METADATA_DISABLED", "true");
         let mut run = recipe.within(folder.path()).start(folder.path()).expect("it starts");
-        let ended = wait_for("its end", ENDS_WITHIN, async || run.ended().context("it goes on")).await;
-        // moto misses a stack's group that was deleted before, and AWS does not.
+        let ended = wait_for("the command to exit", ENDS_WITHIN, async || run.ended().context("it goes on")).await;
+        // Unlike AWS, moto fails to delete a stack whose group was already deleted.
         let is_good = ended.expect("in time").success() || run.log_tail().contains("AutoScalingGroup name not found");
         assert!(is_good, "{page}: {text}\n{}\n{}", run.log_tail(), moto.log_tail());
     }
     notes::ran(what);
 }
 
-/// What a new user types first: `make demo` runs this program.
+/// Runs the program behind `make demo`, which is the first thing that a new user tries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_demo_leaves_a_fleet_behind_in_which_the_next_commands_of_the_readme_work() {
     let _turn = lab::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let demo = Recipe::new("demo", programs::of_workspace("mtxfleet-demo").expect("built"));
     let mut demo = demo.args(["--quick", "--keep"]).start(folder.path()).expect("it starts");
-    until_it_says(&mut demo, "export MTXFLEET_AGENT=", ENDS_WITHIN).await.expect("it ends well");
+    until_it_says(&mut demo, "export MTXFLEET_AGENT=", ENDS_WITHIN).await.expect("the demo finishes");
     let said = std::fs::read_to_string(demo.log_path()).expect("its log");
     let value = |name: &str| {
         let (_, rest) = said.split_once(&format!("{name}=")).expect("it is exported");
@@ -362,7 +365,7 @@ async fn the_demo_leaves_a_fleet_behind_in_which_the_next_commands_of_the_readme
         text
     };
     let distribution = async |wanted: NodeState| -> Vec<String> {
-        let fleet: FleetView = serde_json::from_str(&run(&["status", "--json"]).await).expect("a fleet");
+        let fleet: FleetView = serde_json::from_str(&run(&["status", "--json"]).await).expect("the fleet starts");
         let is_of_role = |facts: &mtxfleet_wire::NodeFacts| facts.role == Role::Distribution;
         let members = fleet.members.iter().filter(|member| member.facts.as_ref().is_some_and(is_of_role));
         let so = members.filter(|member| member.load.as_ref().is_some_and(|load| load.state == wanted));

@@ -1,4 +1,4 @@
-//! Planned drains on a whole fleet: nothing is lost, and they are quick.
+//! Tests that planned drains on a whole fleet are fast and lose no frames.
 
 use std::time::{Duration, Instant};
 
@@ -14,14 +14,14 @@ use mtxfleet_wire::{DrainOutcome, LegEnd, NodeId};
 
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
-/// How far two nodes of one machine may be apart in a stream, when every other process of it wants the same two cores: one
-/// may get none for a moment. The benches hold the figure itself on a quiet machine.
+/// The skew allowed between two nodes when all processes compete for two cores. The benchmarks check the real value on
+/// an idle machine.
 const SKEW_MS: u64 = 1_000;
 
-/// What one of them may wait for a processor beyond that.
+/// The extra delay allowed for a worker whose node is starved of CPU.
 const STARVED_MS: u64 = 9_000;
 
-/// Frames that every worker gets between two drains.
+/// Frames that every worker must receive between two drains.
 const AT_REST: usize = 50;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -38,11 +38,11 @@ async fn three_drains_lose_no_frame_where_a_plain_reader_does_on_the_stand_in() 
     drains_lose_no_frame(server_binary::find_stand_in().expect("built"), 3).await;
 }
 
-/// Each time the busiest node, which comes back.
+/// Drains the busiest node and returns it to service, `drains` times.
 pub async fn drains_lose_no_frame(server: ServerBinary, drains: usize) {
     let _turn = lab::turn_alone().await;
     let builder = Lab::builder().cameras(CameraKind::DEMO).settings(Settings::demo()).server(server);
-    let lab = builder.start().await.expect("a fleet");
+    let lab = builder.start().await.expect("the fleet starts");
     notes::ran(&format!("drains of a whole fleet, on {}", lab.server.kind));
     let each = PerCamera { workers: 2, controls: 1, viewers: 0 };
     let audience = Audience::gather(&lab, each).await.expect("readers");
@@ -51,27 +51,27 @@ pub async fn drains_lose_no_frame(server: ServerBinary, drains: usize) {
     let mut moved = 0;
     for _ in 0..drains {
         let (busiest, _) = lab.legs().await.expect("legs").swap_remove(0);
-        let agent = &lab.node(&busiest).expect("there").agent;
+        let agent = &lab.node(&busiest).expect("it exists").agent;
         let record = drain::run(agent, "test", DRAIN_WITHIN, |_| {}).await.expect("it ends");
         assert_eq!(record.outcome, DrainOutcome::Completed);
         for leg in &record.legs {
-            assert!(matches!(leg.how, LegEnd::Moved(_)), "a worker did not move by itself: {leg:?}");
+            assert!(matches!(leg.how, LegEnd::Moved(_)), "a worker did not move before the deadline: {leg:?}");
             moved += 1;
         }
         audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
-        agent.undrain().await.expect("answered").expect("it comes back");
+        agent.undrain().await.expect("the request succeeds").expect("the node returns to service");
         lab.wait_in_service(&busiest, PATIENCE).await.expect("in service");
     }
-    let results = audience.finish().await.expect("comparable");
+    let results = audience.finish().await.expect("the frames can be compared");
 
-    assert!(moved > 0, "the drains met no worker");
-    // All share two cores: what stopped one camera for a moment may have stopped any reader.
+    assert!(moved > 0, "the drains affected no worker");
+    // All processes share two cores, so a stall that paused a camera may also have paused any reader.
     let stutter = results.workers.iter().map(|worker| worker.frames.camera_pause_ms).max().unwrap_or_default();
     for worker in &results.workers {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
         assert_eq!(worker.discontinuities, Vec::<String>::new());
     }
-    // One node without a processor for a moment holds up some workers, not most of them.
+    // A starved node delays only some workers, so check the median strictly and the maximum loosely.
     let mut late: Vec<u64> = results.workers.iter().map(|worker| worker.frames.longest_delay_ms).collect();
     late.sort_unstable();
     let interval = results.workers.iter().map(|worker| worker.frames.frame_interval_ms).max().unwrap_or_default();
@@ -88,20 +88,20 @@ pub async fn drains_lose_no_frame(server: ServerBinary, drains: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_without_viewers_is_quick_and_new_connections_stop_at_once() {
     let _turn = lab::turn_alone().await;
-    let lab = Lab::builder().cameras([CameraKind::H264]).start().await.expect("a fleet");
+    let lab = Lab::builder().cameras([CameraKind::H264]).start().await.expect("the fleet starts");
     let node = NodeId::new("dist-2").expect("an id");
     let mut prober = Prober::start(&lab.balancer, &node);
     prober.wait_given(PATIENCE).await.expect("it is in service");
 
     let ordered = Instant::now();
-    let agent = &lab.node(&node).expect("there").agent;
+    let agent = &lab.node(&node).expect("it exists").agent;
     let record = drain::run(agent, "test", DRAIN_WITHIN, |_| {}).await.expect("it ends");
     let took = ordered.elapsed();
     let last_given = prober.stop().await.expect("it probed on").expect("it was in service");
 
     let out = last_given.saturating_duration_since(ordered);
     assert!(took < Duration::from_secs(8), "{took:?}, of which {:#?}", record.phases);
-    assert!(out < Duration::from_millis(2500), "new connections came for {out:?}");
+    assert!(out < Duration::from_millis(2500), "new connections kept arriving for {out:?}");
     for phase in &record.phases {
         assert!(!phase.timed_out, "{phase:?}");
     }

@@ -1,4 +1,5 @@
-//! Orchestrators on a whole fleet: killed, stopped, drained, frozen, and without Redis.
+//! Tests orchestrator failover on a whole fleet when the leader is killed, stopped, drained or frozen, and when Redis
+//! is down.
 
 use std::time::Duration;
 
@@ -12,21 +13,22 @@ use mtxfleet_wire::{
 };
 
 const ROLE: Role = Role::Distribution;
-/// A lease lasts 6 s; who follows it needs some of the machine's time. Bench `failover` holds the figure itself.
+/// A lease lasts 6 s, and the successor needs extra time on a busy machine. The `failover` benchmark checks the exact
+/// time.
 const AFTER_KILL: Duration = Duration::from_secs(12);
-/// A lease that was not given back lives for 4.5 s at least: sooner than that is a release.
+/// An unreleased lease lasts at least 4.5 s more, so a faster failover proves that it was released.
 const AFTER_RELEASE: Duration = Duration::from_secs(4);
 
 async fn fleet(keeps: Keeps) -> Lab {
     let server = server_binary::find_stand_in().expect("built");
-    Lab::builder().server(server).settings(leadership::settings()).redis(Some(keeps)).start().await.expect("a fleet")
+    Lab::builder().server(server).settings(leadership::settings()).redis(Some(keeps)).start().await.expect("the fleet starts")
 }
 
 async fn first_leader(lab: &Lab) -> Leader {
-    wait_leader(lab, ROLE, None, PATIENCE).await.expect("one acts").0
+    wait_leader(lab, ROLE, None, PATIENCE).await.expect("one orchestrator is active").0
 }
 
-/// All that answer name the same orchestrator, with the same epoch.
+/// Waits until all nodes name the same orchestrator and epoch.
 async fn all_follow(lab: &Lab, leader: &Leader) {
     wait_for(format!("all to follow {leader:?}"), PATIENCE, async || -> anyhow::Result<()> {
         for node in &lab.nodes {
@@ -39,7 +41,7 @@ async fn all_follow(lab: &Lab, leader: &Leader) {
         Ok(())
     })
     .await
-    .expect("they do");
+    .expect("the check passes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -49,24 +51,24 @@ async fn an_orchestrator_that_is_killed_stopped_or_drained_is_followed_by_anothe
     let first = first_leader(&lab).await;
     all_follow(&lab, &first).await;
 
-    lab.node_mut(&first.node).expect("there").agent.process.kill();
-    let (second, killed) = wait_leader(&lab, ROLE, Some(&first), PATIENCE).await.expect("another acts");
+    lab.node_mut(&first.node).expect("it exists").agent.process.kill();
+    let (second, killed) = wait_leader(&lab, ROLE, Some(&first), PATIENCE).await.expect("another orchestrator takes over");
     assert!(killed <= AFTER_KILL, "after SIGKILL another acted only after {killed:?}");
-    lab.node_mut(&first.node).expect("there").restart_agent().await.expect("it is back");
+    lab.node_mut(&first.node).expect("it exists").restart_agent().await.expect("it is back");
     all_follow(&lab, &second).await;
 
-    // Stopped, as for an upgrade.
+    // Stop the leader gracefully, as an upgrade would.
     let began = std::time::Instant::now();
-    lab.node_mut(&second.node).expect("there").agent.process.signal(libc::SIGTERM);
-    let (third, _) = wait_leader(&lab, ROLE, Some(&second), PATIENCE).await.expect("another acts");
+    lab.node_mut(&second.node).expect("it exists").agent.process.signal(libc::SIGTERM);
+    let (third, _) = wait_leader(&lab, ROLE, Some(&second), PATIENCE).await.expect("another orchestrator takes over");
     let stopped = began.elapsed();
     assert!(stopped <= AFTER_RELEASE, "after SIGTERM another acted only after {stopped:?}");
-    let node = lab.node_mut(&second.node).expect("there");
+    let node = lab.node_mut(&second.node).expect("it exists");
     node.agent.process.stop();
     node.restart_agent().await.expect("it is back");
     all_follow(&lab, &third).await;
 
-    let agent = &lab.node(&third.node).expect("there").agent;
+    let agent = &lab.node(&third.node).expect("it exists").agent;
     wait_for("the restarted nodes to serve", PATIENCE, async || -> anyhow::Result<()> {
         let members = agent.fleet().await?.members;
         let serves = |member: &&MemberView| {
@@ -78,10 +80,10 @@ async fn an_orchestrator_that_is_killed_stopped_or_drained_is_followed_by_anothe
         Ok(())
     })
     .await
-    .expect("they do");
+    .expect("the check passes");
     let began = std::time::Instant::now();
-    agent.drain(&DrainOrder::default()).await.expect("answered").expect("it begins");
-    let (fourth, _) = wait_leader(&lab, ROLE, Some(&third), PATIENCE).await.expect("another acts");
+    agent.drain(&DrainOrder::default()).await.expect("the request succeeds").expect("it begins");
+    let (fourth, _) = wait_leader(&lab, ROLE, Some(&third), PATIENCE).await.expect("another orchestrator takes over");
     let drained = began.elapsed();
     assert!(drained <= AFTER_RELEASE, "after a drain began another acted only after {drained:?}");
     assert!(fourth.epoch > third.epoch);
@@ -98,9 +100,9 @@ async fn an_orchestrator_that_was_frozen_follows_when_it_goes_on() {
     let _turn = lab::turn().await;
     let mut lab = fleet(Keeps::Everything).await;
     let frozen = first_leader(&lab).await;
-    lab.node_mut(&frozen.node).expect("there").agent.process.freeze();
-    let (next, _) = wait_leader(&lab, ROLE, Some(&frozen), PATIENCE).await.expect("another acts");
-    lab.node_mut(&frozen.node).expect("there").agent.process.thaw();
+    lab.node_mut(&frozen.node).expect("it exists").agent.process.freeze();
+    let (next, _) = wait_leader(&lab, ROLE, Some(&frozen), PATIENCE).await.expect("another orchestrator takes over");
+    lab.node_mut(&frozen.node).expect("it exists").agent.process.thaw();
     all_follow(&lab, &next).await;
 }
 
@@ -110,9 +112,9 @@ async fn without_redis_nobody_acts_and_when_it_is_back_empty_the_next_term_is_ab
     let mut lab = fleet(Keeps::Nothing).await;
     let before = first_leader(&lab).await;
     all_follow(&lab, &before).await;
-    lab.redis.as_mut().expect("there").process.kill();
-    // The first by name may let the cluster grow, nobody else may do anything.
-    wait_for("one to let grow and the others nothing", PATIENCE, async || -> anyhow::Result<()> {
+    lab.redis.as_mut().expect("it exists").process.kill();
+    // The first node by name may still scale out. All other nodes must be idle.
+    wait_for("one node to be grow-only and the others idle", PATIENCE, async || -> anyhow::Result<()> {
         for node in lab.of_role(ROLE) {
             let view = leadership::view(node, ROLE).await?;
             let first = node.id == NodeId::new("dist-1")?;
@@ -123,8 +125,8 @@ async fn without_redis_nobody_acts_and_when_it_is_back_empty_the_next_term_is_ab
     })
     .await
     .expect("they are");
-    lab.redis.as_mut().expect("there").restart().await.expect("it is back, and empty");
-    let (after, _) = wait_leader(&lab, ROLE, None, PATIENCE).await.expect("one acts");
+    lab.redis.as_mut().expect("it exists").restart().await.expect("it is back, and empty");
+    let (after, _) = wait_leader(&lab, ROLE, None, PATIENCE).await.expect("one orchestrator is active");
     assert!(after.epoch > before.epoch, "{after:?} follows {before:?}");
     all_follow(&lab, &after).await;
 }

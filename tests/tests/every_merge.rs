@@ -1,5 +1,5 @@
-//! What must hold before every merge, on a whole fleet of real processes: each once, on MediaMTX where it can be had, else
-//! on the stand-in. `soak` has the same with more phases, more nodes and both servers.
+//! The end-to-end tests that must pass before every merge. Each runs once, on MediaMTX if it is available and otherwise
+//! on the mock server. `soak` runs larger versions on both servers.
 
 use mtxfleet_tests::lab::last_hop::Event;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
@@ -9,8 +9,8 @@ use crate::fleet::soak::resume::crashes;
 use crate::fleet::soak::{aws, aws_contract, documented, doors, drain, faults, ingestion_drain, last_hop, viewers};
 
 async fn best_server() -> ServerBinary {
-    // May download a release: blocks.
-    tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("one of them")
+    // This blocks, because it may download a release.
+    tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("it is available")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,13 +46,13 @@ async fn who_listens_between_the_machines_of_a_strict_fleet_hears_no_login_and_n
         Some(server) => (server, "all"),
         None => (best_server().await, "on"),
     };
-    doors::nothing_secret_is_heard(server, tls).await.expect("nothing");
+    doors::nothing_secret_is_heard(server, tls).await.expect("no secret is visible");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn browsers_are_cut_once_by_a_drain_and_come_back_through_the_same_url() {
     if let Some(server) = viewers::real("HLS and WebRTC viewers in a browser").await {
-        viewers::drains_cut_browsers_once(server).await.expect("they watch");
+        viewers::drains_cut_browsers_once(server).await.expect("the scenario passes");
     }
 }
 
@@ -60,7 +60,7 @@ async fn browsers_are_cut_once_by_a_drain_and_come_back_through_the_same_url() {
 async fn cameras_and_viewers_notice_neither_an_upgrade_of_their_balancer_nor_drains_nor_a_frozen_owner_behind_it() {
     let events =
         [(Event::Drain, Role::Ingestion), (Event::Drain, Role::Distribution), (Event::Freeze, Role::Ingestion)];
-    last_hop::nobody_notices_an_upgrade_nor(best_server().await, &events).await.expect("nobody is cut off");
+    last_hop::nobody_notices_an_upgrade_nor(best_server().await, &events).await.expect("no client is disconnected");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A few planned handovers of several streams at once; `benches/src/handovers.rs` makes thousands.
+//! Runs a few planned handovers of several streams concurrently. `benches/src/handovers.rs` runs thousands.
 
 use mtxfleet_tests::handovers::{self, Plan};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
@@ -29,6 +29,7 @@ async fn handovers_lose_nothing(server: &ServerBinary) {
     let lost: u64 = outcome.control.iter().map(|found| found.lost).sum();
     assert!(lost > 0, "plain readers lost nothing, so this proves nothing: {:?}", outcome.control);
     let over = outcome.moves.iter().map(|moved| moved.pause.saturating_sub(moved.skew)).max().unwrap_or_default();
-    // The bench holds this against the design's bound; here other tests may have both cores.
-    notes::ran(&format!("handovers on {}: paused {} ms over the skew at most", server.kind, over.as_millis()));
+    // Only report the pause, because other tests may be using both cores. The benchmark checks it against the design
+    // limit.
+    notes::ran(&format!("handovers on {}: the longest pause exceeded the skew by {} ms", server.kind, over.as_millis()));
 }

@@ -1,5 +1,5 @@
-//! What schemathesis finds wrong with an agent's HTTP API, beside a server with a camera: each address is asked in every way that its
-//! OpenAPI document allows, and in many that it does not.
+//! Runs schemathesis against the HTTP API of an agent that has a camera. It sends valid and invalid requests to every
+//! route in the OpenAPI document.
 
 use std::path::Path;
 
@@ -12,23 +12,24 @@ use mtxfleet_tests::lab::{self, Lab};
 use mtxfleet_tests::notes;
 use mtxfleet_wire::RecordingsView;
 
-/// Always the same version: newer ones try more.
+/// The version is pinned, because newer versions add checks.
 const SCHEMATHESIS: &str = "schemathesis==4.32.5";
-/// Events have no end, and a node that is not ready answers 503, as it should.
+/// These routes are excluded. The event stream never ends, and `/readyz` correctly returns 503 when the node is not
+/// ready.
 const LEFT_OUT: [&str; 4] = ["--exclude-path", "/v1/events", "--exclude-path", "/readyz"];
-/// These are asked for a recording that is there, too.
+/// These routes are also tested with the parameters of an existing recording.
 const RECORDINGS: [&str; 2] = ["--include-path-regex", "^/v1/(recordings|playback)/"];
 
 async fn finds_nothing(python: &Python, agent: &Agent, folder: &Path, options: &[&str]) -> Result<()> {
     let (document, login) = (agent.url() + "/v1/openapi.json", format!("Authorization: Bearer {}", agent.token()));
     let fixed = ["run", &document, "--header", &login, "--seed", "1", "--max-examples", "30"];
-    // A busy machine takes its time.
+    // Use a long timeout, because the machine may be busy.
     let said = ["--request-timeout", "20", "--continue-on-failure", "--no-color"];
     python.run("schemathesis", &[&fixed[..], &said, options].concat(), folder).await?;
     Ok(())
 }
 
-/// Where schemathesis reads of a stream and a time that has a recording.
+/// Writes a schemathesis configuration that names a stream and a time for which a recording exists.
 async fn name_a_recording(agent: &Agent, folder: &Path) -> Result<()> {
     let url = agent.url() + "/v1/recordings/cam1";
     wait_for("a recording", PATIENCE, async || -> Result<()> {
@@ -46,17 +47,17 @@ async fn name_a_recording(agent: &Agent, folder: &Path) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn schemathesis_finds_nothing_wrong_with_the_http_api() {
     let _turn = lab::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let folder = folder.path();
     let python = match Python::install(&[SCHEMATHESIS], folder).await {
         Ok(python) => python,
         Err(error) => {
-            // Where pip failed, its last line says why.
+            // If pip failed, its last line gives the reason.
             let why = format!("{error:#}");
             return notes::skipped("the HTTP API under schemathesis", why.lines().next_back().unwrap_or_default());
         }
     };
-    let lab = Lab::builder().distribution(1).cameras([CameraKind::H264]).start().await.expect("a fleet");
+    let lab = Lab::builder().distribution(1).cameras([CameraKind::H264]).start().await.expect("the fleet starts");
     let agent = &lab.nodes[0].agent;
     name_a_recording(agent, folder).await.expect("it records");
     finds_nothing(&python, agent, folder, &RECORDINGS).await.expect("nothing");

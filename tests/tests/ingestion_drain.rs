@@ -1,4 +1,4 @@
-//! Drains of ingestion nodes: cameras change hands, and workers lose nothing that the camera sent.
+//! Tests drains of ingestion nodes. Cameras move to another node, and workers lose nothing that the cameras sent.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use mtxfleet_wire::{CameraEnd, CameraSource, DrainOutcome, LegEnd, NodeId, Phase
 
 const DRAIN_WITHIN: Duration = Duration::from_secs(120);
 
-/// What a drain waits for while MediaMTX does not answer.
+/// The reason that a drain reports while MediaMTX is not responding.
 const SILENT: &str = "MediaMTX has not said yet who is connected";
 
-/// Frames that every worker gets before and after.
+/// Frames that every worker must receive before and after a drain.
 const AT_REST: usize = 50;
 
 fn id(text: &str) -> NodeId {
@@ -39,11 +39,11 @@ pub async fn pulled_cameras_change_hands(server: ServerBinary) {
     let _turn = lab::turn().await;
     let kinds = [CameraKind::H264WithBFrames, CameraKind::H265, CameraKind::H264WithAudio];
     let builder = Lab::builder().ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo()).server(server);
-    let lab = builder.start().await.expect("a fleet");
+    let lab = builder.start().await.expect("the fleet starts");
     let (old, new) = (id("ingest-1"), id("ingest-2"));
     let cameras: Vec<String> = lab.pulled.iter().map(|camera| camera.name.clone()).collect();
     for camera in &cameras {
-        lab.pull(&old, camera).await.expect("taken");
+        lab.pull(&old, camera).await.expect("the request is accepted");
     }
     for camera in &cameras {
         lab.wait_owned(camera, &old, PATIENCE).await.expect("it flows");
@@ -52,10 +52,10 @@ pub async fn pulled_cameras_change_hands(server: ServerBinary) {
     let audience = Audience::gather(&lab, PerCamera { workers: 2, controls: 1, viewers: 0 }).await.expect("readers");
     audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
 
-    let agent = &lab.node(&old).expect("there").agent;
-    let view = drain::order(agent, "test").await.expect("taken");
+    let agent = &lab.node(&old).expect("it exists").agent;
+    let view = drain::order(agent, "test").await.expect("the request is accepted");
     for camera in &cameras {
-        lab.pull(&new, camera).await.expect("taken");
+        lab.pull(&new, camera).await.expect("the request is accepted");
     }
     let record = drain::follow(agent, &view.drain, DRAIN_WITHIN, |_| {}).await.expect("it ends");
     assert_eq!(record.outcome, DrainOutcome::Completed, "{record:#?}");
@@ -63,16 +63,16 @@ pub async fn pulled_cameras_change_hands(server: ServerBinary) {
         assert_eq!((&camera.how, camera.source), (&CameraEnd::At(new.clone()), CameraSource::Pulled), "{record:#?}");
     }
     assert_eq!(record.cameras.len(), cameras.len());
-    // On a busy machine MediaMTX may answer nobody for some seconds after its last path is gone.
+    // On a busy machine, MediaMTX may stop responding for a few seconds after its last path is removed.
     let in_time = |phase: &PhaseTime| !phase.timed_out || phase.waiting_for == [SILENT];
     assert!(record.phases.iter().all(in_time), "{:#?}", record.phases);
     let legs = record.legs.len();
-    assert_eq!(legs, 2 * 2 * cameras.len(), "each worker bridged, and came back: {:#?}", record.legs);
+    assert_eq!(legs, 2 * 2 * cameras.len(), "each worker must move to a temporary leg and back: {:#?}", record.legs);
     assert!(record.legs.iter().all(|leg| matches!(leg.how, LegEnd::Moved(_))), "{:#?}", record.legs);
 
     wait_for_legs_where_they_belong(&lab, 2 * cameras.len()).await;
     audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
-    let results = audience.finish().await.expect("comparable");
+    let results = audience.finish().await.expect("the frames can be compared");
     for worker in &results.workers {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
         assert_eq!(worker.discontinuities, Vec::<String>::new());
@@ -90,7 +90,7 @@ pub async fn pulled_cameras_change_hands(server: ServerBinary) {
     ));
 }
 
-/// Every worker has one leg, at a distribution node.
+/// Waits until every worker has exactly one leg, on a distribution node.
 async fn wait_for_legs_where_they_belong(lab: &Lab, workers: usize) {
     wait_for("the workers to read at distribution nodes alone", PATIENCE, async || {
         let legs: usize = lab.legs().await?.iter().map(|(_, legs)| legs).sum();
@@ -103,7 +103,7 @@ async fn wait_for_legs_where_they_belong(lab: &Lab, workers: usize) {
         Ok(())
     })
     .await
-    .expect("the load ends where it belongs");
+    .expect("the workers return to distribution nodes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,10 +112,10 @@ async fn a_cancelled_handing_over_puts_cameras_back_and_a_killed_agent_goes_on_o
     let _turn = lab::turn().await;
     let kinds = [CameraKind::H264, CameraKind::H265];
     let builder = Lab::builder().ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo()).server(server);
-    let mut lab = builder.start().await.expect("a fleet");
+    let mut lab = builder.start().await.expect("the fleet starts");
     let (old, new) = (id("ingest-1"), id("ingest-2"));
     for camera in ["cam1", "cam2"] {
-        lab.pull(&old, camera).await.expect("taken");
+        lab.pull(&old, camera).await.expect("the request is accepted");
     }
     for camera in ["cam1", "cam2"] {
         lab.wait_owned(camera, &old, PATIENCE).await.expect("it flows");
@@ -123,40 +123,40 @@ async fn a_cancelled_handing_over_puts_cameras_back_and_a_killed_agent_goes_on_o
     let audience = Audience::gather(&lab, PerCamera { workers: 1, controls: 0, viewers: 0 }).await.expect("readers");
     audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
 
-    // Only one of the two cameras gets another owner: the drain stays in its third phase.
-    lab.pull(&new, "cam1").await.expect("taken");
-    let agent = &lab.node(&old).expect("there").agent;
-    let view = drain::order(agent, "test").await.expect("taken");
-    assert!(drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, PATIENCE).await.expect("it comes there"));
+    // Only one of the two cameras gets a new owner, so the drain stays in phase 3.
+    lab.pull(&new, "cam1").await.expect("the request is accepted");
+    let agent = &lab.node(&old).expect("it exists").agent;
+    let view = drain::order(agent, "test").await.expect("the request is accepted");
+    assert!(drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, PATIENCE).await.expect("the state is reached"));
     wait_for_path(&lab, &old, "cam1", false).await;
     wait_for_legs_where_they_belong(&lab, 2).await;
-    agent.undrain().await.expect("answered").expect("in time");
+    agent.undrain().await.expect("the request succeeds").expect("in time");
     lab.wait_in_service(&old, PATIENCE).await.expect("in service");
     wait_for_path(&lab, &old, "cam1", true).await;
     audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
 
-    let agent = &lab.node(&old).expect("there").agent;
-    let view = drain::order(agent, "test").await.expect("taken");
-    assert!(drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, PATIENCE).await.expect("it comes there"));
-    let node = lab.node_mut(&old).expect("there");
+    let agent = &lab.node(&old).expect("it exists").agent;
+    let view = drain::order(agent, "test").await.expect("the request is accepted");
+    assert!(drain::wait_phase(agent, &view.drain, Phase::WorkerMigration, PATIENCE).await.expect("the state is reached"));
+    let node = lab.node_mut(&old).expect("it exists");
     node.agent.process.kill();
-    node.restart_agent().await.expect("it comes up");
-    lab.pull(&new, "cam2").await.expect("taken");
-    let agent = &lab.node(&old).expect("there").agent;
+    node.restart_agent().await.expect("it starts");
+    lab.pull(&new, "cam2").await.expect("the request is accepted");
+    let agent = &lab.node(&old).expect("it exists").agent;
     let record = drain::follow(agent, &view.drain, DRAIN_WITHIN, |_| {}).await.expect("it ends");
     assert_eq!(record.outcome, DrainOutcome::Completed);
     assert!(record.cameras.iter().all(|camera| camera.how == CameraEnd::At(new.clone())), "{:#?}", record.cameras);
     wait_for_legs_where_they_belong(&lab, 2).await;
     audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
-    for worker in &audience.finish().await.expect("comparable").workers {
+    for worker in &audience.finish().await.expect("the frames can be compared").workers {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
         assert_eq!(worker.discontinuities, Vec::<String>::new());
     }
 }
 
-/// Waits until a node's MediaMTX has a stream, or has it no more.
+/// Waits until a node's MediaMTX has the stream or, if `there` is false, no longer has it.
 async fn wait_for_path(lab: &Lab, node: &NodeId, stream: &str, there: bool) {
-    let agent = &lab.node(node).expect("there").agent;
+    let agent = &lab.node(node).expect("it exists").agent;
     wait_for(format!("{stream} at {node}: {there}"), PATIENCE, async || {
         let streams = agent.streams().await?;
         let ready = streams.iter().any(|s| s.node == *node && s.stream.name.as_str() == stream && s.stream.ready);
@@ -169,14 +169,14 @@ async fn wait_for_path(lab: &Lab, node: &NodeId, stream: &str, there: bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishing_cameras_go_one_at_a_time_and_what_they_did_not_send_is_named_on_mediamtx() {
-    if let Some(server) = real("publishing cameras that change hands").await {
+    if let Some(server) = real("publishing cameras that move to another node").await {
         publishing_cameras_go_one_at_a_time(Lab::builder().server(server)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cameras_that_publish_by_rtmp_go_one_at_a_time_and_what_they_did_not_send_is_named_on_mediamtx() {
-    if let Some(server) = real("cameras that publish by RTMP and change hands").await {
+    if let Some(server) = real("RTMP cameras that move to another node").await {
         publishing_cameras_go_one_at_a_time(Lab::builder().server(server).rtmp()).await;
     }
 }
@@ -187,12 +187,12 @@ async fn publishing_cameras_go_one_at_a_time_and_what_they_did_not_send_is_named
     publishing_cameras_go_one_at_a_time(Lab::builder().server(server)).await;
 }
 
-/// They publish by RTMP where the lab has that.
+/// The cameras publish over RTMP if the builder enables it, and otherwise over RTSP.
 async fn publishing_cameras_go_one_at_a_time(builder: Builder) {
     let _turn = lab::turn().await;
     let kinds = [CameraKind::H264; 3];
     let builder = builder.ingestion(2).distribution(2).pulled(kinds).settings(Settings::demo());
-    let lab = builder.start().await.expect("a fleet");
+    let lab = builder.start().await.expect("the fleet starts");
     let publish = |camera| match lab.balancer.ingest_rtmp {
         Some(to) => Publisher::by_rtmp(camera, to, &lab.logs()).expect("ffmpeg"),
         None => Publisher::start(camera, lab.balancer.ingest, &lab.logs()).expect("ffmpeg"),
@@ -211,7 +211,7 @@ async fn publishing_cameras_go_one_at_a_time(builder: Builder) {
         lab.wait_owned(&camera.name, &owner, PATIENCE).await.expect("all see it");
         owners.push((camera.name.clone(), owner));
     }
-    // Three cameras, two nodes: one has two at least.
+    // With three cameras on two nodes, one node has at least two.
     let count = |node: &NodeId| owners.iter().filter(|(_, owner)| owner == node).count();
     let old = lab.of_role(Role::Ingestion).map(|node| node.id.clone()).max_by_key(count).expect("two");
     let moving: Vec<&String> = owners.iter().filter(|(_, owner)| *owner == old).map(|(name, _)| name).collect();
@@ -223,19 +223,19 @@ async fn publishing_cameras_go_one_at_a_time(builder: Builder) {
     let audience = Audience::gather(&lab, PerCamera { workers: 1, controls: 0, viewers: 0 }).await.expect("readers");
     audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
 
-    let agent = &lab.node(&old).expect("there").agent;
+    let agent = &lab.node(&old).expect("it exists").agent;
     let mut most_away = 0;
     let record = drain::run(agent, "test", DRAIN_WITHIN, |view| {
         most_away = most_away.max(view.waiting_for.iter().filter(|why| why.contains("was disconnected")).count());
     });
     let record = record.await.expect("it ends");
-    assert_eq!(most_away, 1, "cameras away at once");
+    assert_eq!(most_away, 1, "cameras disconnected at the same time");
     let mut named: Vec<&str> = record.cameras.iter().map(|camera| camera.stream.as_str()).collect();
     named.sort_unstable();
     assert_eq!(named, moving);
     audience.wait_for_more(AT_REST, DRAIN_WITHIN).await.expect("frames");
     wait_for_legs_where_they_belong(&lab, lab.pulled.len()).await;
-    let results = audience.finish().await.expect("comparable");
+    let results = audience.finish().await.expect("the frames can be compared");
     for camera in &record.cameras {
         assert!(matches!(camera.how, CameraEnd::At(_)), "{camera:?}");
         assert_eq!(camera.source, CameraSource::Pushed);
@@ -245,18 +245,19 @@ async fn publishing_cameras_go_one_at_a_time(builder: Builder) {
         let lost = results.workers.iter().find(|worker| worker.stream == camera.stream.as_str()).expect("one");
         let lost = lost.frames.lost;
         notes::ran(&format!(
-            "{}: away for {} ms, {not_sent} frames not sent, {missed} beside; its worker lacks {lost}",
+            "{}: disconnected for {} ms, {not_sent} frames not sent and {missed} more missed; its worker \
+             lost {lost}",
             camera.stream,
             camera.away_ms.unwrap_or(0)
         ));
-        // Counted by time, on a machine whose processes all wait for each other.
+        // The counts are estimated from elapsed time, so allow a wide margin on a busy machine.
         assert!((not_sent + missed).abs_diff(lost) <= 35 + lost / 4, "{camera:?}, but {lost} are missing");
     }
     for leg in &record.legs {
         assert_eq!(leg.how, LegEnd::CameraLeft, "{leg:?}");
     }
     for worker in results.workers.iter().filter(|worker| !moving.contains(&&worker.stream)) {
-        assert!(worker.frames.is_perfect(), "no concern of this drain: {worker:#?}");
+        assert!(worker.frames.is_perfect(), "this stream was not on the drained node: {worker:#?}");
     }
     drop(publishers);
 }

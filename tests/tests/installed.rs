@@ -1,6 +1,6 @@
-//! Program and Python package as somebody has them who has no checkout: built by `cargo install --git` and by pip from a
-//! git URL, and at work outside of it. The repository is this one, by a `file://` URL: what is not committed is not in it.
-//! The built wheel has its own test (`python`).
+//! Tests the program and the Python package as installed without a checkout, by `cargo install --git` and by pip from a
+//! git URL. The URL is a `file://` URL of this repository, so uncommitted changes are not included. The `python` module
+//! tests the built wheel.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,11 +15,11 @@ use crate::fleet::merge::set_up::{Fleet, drains_without_loss};
 
 const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// None where this is no clone, but an unpacked archive.
+/// Returns this repository's URL, or `None` if the source is an unpacked archive rather than a git clone.
 fn repository(what: &str) -> Option<String> {
     let checkout = Path::new(CHECKOUT).canonicalize().expect("it is there");
     if !checkout.join(".git").exists() {
-        notes::skipped(what, "this is no git checkout");
+        notes::skipped(what, "the source is not a git checkout");
         return None;
     }
     Some(format!("file://{}", checkout.display()))
@@ -29,23 +29,23 @@ fn repository(what: &str) -> Option<String> {
 async fn the_program_of_cargo_install_does_its_job() {
     let Some(url) = repository("cargo install --git") else { return };
     let _turn = lab::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
-    // Unoptimised: that takes a third of the time, and is no other program.
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    // A debug build takes a third of the time and tests the same code.
     let mut install = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     install.args(["install", "--locked", "--debug", "--git", &url, "--root"]).arg(folder.path()).arg("mtxfleet");
     install.current_dir(folder.path()).env_remove("RUSTC_WORKSPACE_WRAPPER");
     let done = tokio::task::block_in_place(|| install.output()).expect("cargo runs");
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-    let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("one of them");
+    let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("it is available");
     drains_without_loss(&folder.path().join("bin/mtxfleet"), &server).await.expect("it drains");
-    notes::ran("the program of cargo install --git, in a drain");
+    notes::ran("a drain with the binary from cargo install --git");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_package_that_pip_builds_from_git_reads_through_a_drain() {
     let Some(url) = repository("pip install from a git URL") else { return };
     let _turn = lab::turn().await;
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let package = format!("git+{url}#subdirectory=agent/ai-client/python");
     let python = Python::install(&[&package], folder.path()).await.expect("it installs into an empty environment");
     reads_through_a_drain(&python, folder.path()).await.expect("it reads");

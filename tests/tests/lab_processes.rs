@@ -1,4 +1,4 @@
-//! The lab leaves no process behind, however it ends.
+//! Tests that the test cluster leaves no child processes behind, however it ends.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -11,7 +11,7 @@ const BOUND: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_part_is_stopped_when_it_is_dropped_even_when_it_is_frozen_or_ignores_sigterm() {
-    let logs = tempfile::tempdir().expect("a folder");
+    let logs = tempfile::tempdir().expect("a temporary directory");
     for script in ["exec sleep 1000", "trap '' TERM; while :; do sleep 0.2; done"] {
         let mut part = Recipe::new("part", "/bin/sh").args(["-c", script]).start(logs.path()).expect("started");
         let pid = part.pid();
@@ -24,7 +24,7 @@ fn a_part_is_stopped_when_it_is_dropped_even_when_it_is_frozen_or_ignores_sigter
 
 #[test]
 fn a_part_that_ended_is_an_error_that_shows_its_log_and_it_can_be_started_again() {
-    let logs = tempfile::tempdir().expect("a folder");
+    let logs = tempfile::tempdir().expect("a temporary directory");
     let recipe = Recipe::new("part", "/bin/sh").args(["-c", "echo it said this; exit 7"]);
     let mut part = recipe.start(logs.path()).expect("started");
     let started = Instant::now();
@@ -39,15 +39,15 @@ fn a_part_that_ended_is_an_error_that_shows_its_log_and_it_can_be_started_again(
     assert_ne!(part.pid(), first);
 }
 
-/// This test starts itself again with a variable set; that process starts a part from a thread that ends at once, and
-/// waits to be killed.
+/// The test reruns itself with an environment variable set. That process starts a child from a short-lived thread and
+/// then waits to be killed.
 #[test]
 fn no_part_outlives_a_lab_that_is_killed() {
     if std::env::var_os(CHILD_OF_THIS_TEST).is_some() {
         start_a_part_and_wait_to_be_killed();
     }
     let mut lab = Command::new(std::env::current_exe().expect("this test"))
-        .args(["--exact", "fleet::merge::lab_processes::no_part_outlives_a_lab_that_is_killed", "--nocapture"])
+        .args(["--exact", "fleet::merge::child_processes::no_child_outlives_a_killed_test_process", "--nocapture"])
         .env(CHILD_OF_THIS_TEST, "1")
         .stdout(Stdio::piped())
         .spawn()
@@ -56,19 +56,19 @@ fn no_part_outlives_a_lab_that_is_killed() {
     let part = lines
         .filter_map(|line| line.split_once("part has pid ").and_then(|(_, pid)| pid.trim().parse().ok()))
         .next()
-        .expect("the pid of the part");
-    assert!(is_running(part), "the part must outlive the thread that asked for it");
+        .expect("the child's pid");
+    assert!(is_running(part), "the child must outlive the thread that requested it");
     lab.kill().expect("killed");
     lab.wait().expect("reaped");
     let killed = Instant::now();
     while is_running(part) {
-        assert!(killed.elapsed() < BOUND, "the part {part} outlived its lab");
+        assert!(killed.elapsed() < BOUND, "the child {part} outlived its parent");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
 fn start_a_part_and_wait_to_be_killed() -> ! {
-    let logs = tempfile::tempdir().expect("a folder");
+    let logs = tempfile::tempdir().expect("a temporary directory");
     let folder = logs.path().to_owned();
     let starter = std::thread::spawn(move || Recipe::new("part", "sleep").args(["1000"]).start(&folder));
     let part = starter.join().expect("no panic").expect("started");
@@ -78,7 +78,7 @@ fn start_a_part_and_wait_to_be_killed() -> ! {
     std::process::exit(1);
 }
 
-/// False for what is gone, and for a zombie that waits for whoever inherited it.
+/// Returns `false` if the process is gone or is a zombie that has not been reaped yet.
 fn is_running(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))

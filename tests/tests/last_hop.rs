@@ -1,5 +1,5 @@
-//! Cameras and viewers that come by RTSP through `mtxfleet balancer`: one connection, whatever becomes of nodes, of their camera, and of the
-//! balancer's program.
+//! Tests that RTSP cameras and viewers keep one connection to `mtxfleet balancer` through node failures, camera outages
+//! and upgrades of the balancer.
 
 use std::time::{Duration, Instant};
 
@@ -17,14 +17,14 @@ use mtxfleet_tests::plain_reader::{PacketReader, PlainReader, VideoCodec};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::Role;
 
-/// MediaMTX disconnects everybody at once.
+/// How long viewers must stay connected without their camera. MediaMTX by itself disconnects them immediately.
 const CAMERA_AWAY_FOR: Duration = Duration::from_secs(12);
 
 pub async fn nobody_notices_an_upgrade_nor(server: ServerBinary, events: &[(Event, Role)]) -> Result<()> {
     let _turn = lab::turn().await;
     let mut stage = Stage::start(server, &[25]).await?;
     stage.balancer.upgrade(&stage.lab).await?;
-    // The successor has them, and says so.
+    // The new process must report that it has taken over both clients.
     for (command, said) in [("status", "lb-1 1 1"), ("streams", "camera at lb-1, 1 watching at lb-1")] {
         wait_for(format!("`{command}` to say `{said}`"), PATIENCE, async || -> Result<()> {
             let (_, printed) =
@@ -47,15 +47,15 @@ pub async fn nobody_notices_an_upgrade_nor(server: ServerBinary, events: &[(Even
 async fn nobody_notices_that_nodes_of_either_role_are_drained_killed_and_frozen() {
     let events = [Event::Drain, Event::Kill, Event::Freeze];
     let events = events.map(|event| [(event, Role::Ingestion), (event, Role::Distribution)]);
-    let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("one of them");
-    nobody_notices_an_upgrade_nor(server, events.as_flattened()).await.expect("nobody is cut off");
+    let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("it is available");
+    nobody_notices_an_upgrade_nor(server, events.as_flattened()).await.expect("no client is disconnected");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_notices_that_a_fleet_becomes_strict_nor_what_happens_to_its_nodes_then_on_mediamtx() {
     let Some(server) = crate::fleet::soak::doors::real().await else { return };
     let _turn = lab::turn().await;
-    becomes_strict(server).await.expect("nobody is cut off");
+    becomes_strict(server).await.expect("no client is disconnected");
 }
 
 async fn becomes_strict(server: ServerBinary) -> Result<()> {
@@ -69,7 +69,7 @@ async fn becomes_strict(server: ServerBinary) -> Result<()> {
         Ok(())
     };
     run(&["settings", "edit", "--from", &file.display().to_string()]).await?;
-    wait_for("all nodes to speak TLS", 4 * PATIENCE, async || -> Result<()> {
+    wait_for("all nodes to enable TLS", 4 * PATIENCE, async || -> Result<()> {
         run(&["apply"]).await?;
         let members = stage.lab.nodes[0].agent.fleet().await?.members;
         ensure!(members.iter().flat_map(|member| &member.facts).all(|facts| facts.tls.rtsps.is_some()), "{members:?}");
@@ -87,13 +87,14 @@ async fn becomes_strict(server: ServerBinary) -> Result<()> {
     Ok(())
 }
 
-/// The next node begins with a copy of the last keyframe, which MediaMTX records only where it fits the pictures that follow.
+/// The next node starts with a copy of the last keyframe. MediaMTX records that copy only if it is consistent with the
+/// frames that follow.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_camera_with_b_frames_loses_none_when_its_node_dies_long_after_a_keyframe_on_mediamtx() {
     const GROUP: usize = 250;
     let Some(server) = crate::fleet::soak::doors::real().await else { return };
     let _turn = lab::turn().await;
-    let mut stage = Stage::start(server, &[]).await.expect("a fleet");
+    let mut stage = Stage::start(server, &[]).await.expect("the fleet starts");
     let (kind, to) = (CameraKind::H264WithBFrames, stage.balancer.ingest.to_string());
     let _camera = Camera::with_group_of(GROUP as u32, "cam1", kind, &to, &stage.lab.logs()).expect("it starts");
     let open = async || Worker::open(stage.lab.worker_config("worker-1", "cam1")).await;
@@ -101,9 +102,9 @@ async fn a_camera_with_b_frames_loses_none_when_its_node_dies_long_after_a_keyfr
     for group in 0..3 {
         let wanted = 3 * group * GROUP + 150;
         let has_them = async || if worker.frames() >= wanted { Ok(()) } else { Err(worker.frames()) };
-        wait_for(format!("{wanted} frames"), 2 * PATIENCE, has_them).await.expect("it goes on");
+        wait_for(format!("{wanted} frames"), 2 * PATIENCE, has_them).await.expect("the step completes");
         if group < 2 {
-            stage.happen(Event::Kill, Role::Ingestion, "cam1").await.expect("it comes back");
+            stage.happen(Event::Kill, Role::Ingestion, "cam1").await.expect("the node returns to service");
         }
     }
     let seen = worker.stop().await;
@@ -113,7 +114,7 @@ async fn a_camera_with_b_frames_loses_none_when_its_node_dies_long_after_a_keyfr
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn viewers_go_on_with_their_numbers_through_upgrades_and_wait_for_their_camera() {
     let _turn = lab::turn().await;
-    stay_connected().await.expect("nobody is cut off");
+    stay_connected().await.expect("no client is disconnected");
 }
 
 async fn stay_connected() -> Result<()> {
@@ -156,7 +157,7 @@ async fn stay_connected() -> Result<()> {
     lab.cameras[0].process.kill();
     let away = Instant::now();
     let ended = viewer.wait_for_end(CAMERA_AWAY_FOR).await;
-    ensure!(ended.is_none(), "cut off {:?} after the camera was gone: {ended:?}", away.elapsed());
+    ensure!(ended.is_none(), "disconnected {:?} after the camera was killed: {ended:?}", away.elapsed());
     lab.cameras[0].process.restart()?;
     goes_on().await
 }

@@ -1,4 +1,4 @@
-//! `mtxfleet status` beside curl: whoever looks waits for the fleet, and not for the program.
+//! Tests that `mtxfleet status` adds almost no latency compared with fetching the same JSON with curl.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use mtxfleet_tests::lab::{self, Lab, programs};
 use mtxfleet_tests::notes;
 
-/// Looks of each, in turns.
+/// How often each program is run, alternately.
 const LOOKS: usize = 31;
 
-/// Beyond curl's.
+/// How much slower than curl the median run may be.
 const AT_MOST: Duration = Duration::from_millis(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_look_takes_as_long_as_curl_for_the_same_json() {
     let _turn = lab::turn_alone().await;
-    let lab = Lab::builder().start().await.expect("a fleet");
+    let lab = Lab::builder().start().await.expect("the fleet starts");
     let url = lab.nodes[0].agent.url();
     let looks = [
         (programs::of_workspace("mtxfleet").expect("built"), vec!["status", "--json", "--agent", &url]),

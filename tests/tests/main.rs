@@ -1,7 +1,7 @@
-//! Whole fleets on this machine, end to end. Where a file is listed here says which command runs its tests; one file is
-//! run by `cargo test -p mtxfleet-tests --lib soak::drain::`.
+//! End-to-end tests that run whole fleets on this machine. The module in which a file is listed determines which `make`
+//! target runs it. To run one file, use for example `cargo test -p mtxfleet-tests --lib soak::drain::`.
 
-/// `make test`, in a process beside all other tests: these wait more than they reckon.
+/// Run by `make test`. These tests mostly wait, so they run in their own process alongside the other tests.
 #[path = "."]
 mod merge {
     pub mod clock_change;
@@ -13,7 +13,7 @@ mod merge {
     pub mod settings;
 }
 
-/// `make soak`.
+/// Run by `make soak`.
 #[path = "."]
 mod soak {
     pub mod absence;
@@ -50,7 +50,7 @@ mod soak {
     pub mod viewers;
 }
 
-/// `make release-test`.
+/// Run by `make release-test`.
 #[path = "."]
 mod release {
     mod installed;

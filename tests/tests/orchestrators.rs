@@ -1,4 +1,5 @@
-//! The elected orchestrator of a whole fleet: it tries, it is held, it drains nodes, it puts one back.
+//! Tests the elected orchestrator on a whole fleet: a dry run, a pause, scaling in, and cancelling a drain when load
+//! returns.
 
 use std::time::Duration;
 
@@ -17,11 +18,11 @@ use mtxfleet_wire::{
 };
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
-/// Windows, a drain with its viewers, and a machine that is shared.
+/// Covers the scaling windows and a drain with viewers on a busy machine.
 const SOON: Duration = Duration::from_secs(90);
 
-/// Four readers a node: the eight of the test ask for two nodes of the four. Viewers are given the time in which load
-/// returns.
+/// At four readers per node, the test's eight readers need only two of the four nodes. The long viewer window leaves
+/// time to add load during a drain.
 fn settings() -> Settings {
     let more = "\
 [orchestrator]
@@ -44,7 +45,7 @@ cpu_limit = 0
     }
 }
 
-/// As the first node that answers sees it.
+/// Returns the orchestrator's state as the first node sees it.
 async fn orchestrator(lab: &Lab) -> Result<OrchestratorView> {
     lab.nodes[0].agent.orchestrator(Role::Distribution).await
 }
@@ -58,14 +59,14 @@ async fn wait_decided(lab: &Lab, what: &str, is_it: impl Fn(&DecisionView) -> bo
         Ok(())
     })
     .await?;
-    found.context("found")
+    found.context("it was not found")
 }
 
-/// Distribution nodes by state, as they say themselves.
+/// Returns the distribution nodes that report this state.
 async fn in_state(lab: &Lab, state: NodeState) -> Result<Vec<NodeId>> {
     let mut found = Vec::new();
     for node in lab.of_role(Role::Distribution) {
-        let load = node.agent.member().await?.load.context("it says its load")?;
+        let load = node.agent.member().await?.load.context("the node reported no load")?;
         if load.state == state {
             found.push(node.id.clone());
         }
@@ -92,16 +93,16 @@ async fn wait_drained(lab: &Lab, nodes: usize) -> Result<Vec<DrainRecord>> {
 async fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_load_returns() {
     let _turn = lab::turn().await;
     let builder = Lab::builder().distribution(4).cameras([CameraKind::H264]).settings(settings());
-    let mut lab = builder.start().await.expect("a fleet");
+    let mut lab = builder.start().await.expect("the fleet starts");
     let audience = Audience::gather(&lab, PerCamera { workers: 4, controls: 0, viewers: 0 }).await.expect("readers");
-    // One at each node: whichever drains has somebody to wait for.
+    // Put a viewer on each node, so that any drain has a viewer to wait for.
     let at_nodes = |lab: &Lab| -> Vec<ReconnectingReader> {
         let url = |node: &lab::node::Node| format!("rtsp://{}/cam1", node.server.at.rtsp);
         lab.of_role(Role::Distribution).map(|node| ReconnectingReader::start(&url(node))).collect()
     };
     let _viewers = at_nodes(&lab);
 
-    // It tries.
+    // In a dry run the orchestrator decides, but makes no plan.
     let shrink = |effect: DecisionEffect| {
         move |decision: &DecisionView| {
             decision.outcome == OutcomeView::Shrink { drain: 1 } && decision.effect == effect && decision.count > 3
@@ -111,14 +112,14 @@ async fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_
     assert_eq!((tried.victims.len(), tried.inputs.serving), (1, 4), "{tried:#?}");
     assert_eq!(orchestrator(&lab).await.expect("shown").plan, None, "a dry run plans nothing");
 
-    // It is held, also over a restart of all agents, which read that it may act now.
+    // A pause survives a restart of all agents, which also turns the dry run off.
     let (at, token) = (lab.nodes[0].agent.url(), lab.token.clone());
     let command = async |args: &[&str]| {
         let (done, said) = mtxfleet(&token, &[args, &["--agent", &at]].concat()).await.expect("it ends");
         assert!(done, "{args:?}: {said}");
     };
     command(&["pause", "distribution", "--reason", "a test"]).await;
-    // The one that would go is not to: another has to.
+    // Protect the chosen node, so that the orchestrator must choose another.
     let kept = tried.victims[0].node.clone();
     command(&["protect", kept.as_str()]).await;
     wait_for("every agent to know of the pause", PATIENCE, async || -> Result<()> {
@@ -135,12 +136,12 @@ async fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_
         node.agent.process.signal(libc::SIGTERM);
     }
     for node in &mut lab.nodes {
-        node.restart_agent().await.expect("it comes up");
+        node.restart_agent().await.expect("it starts");
     }
-    let held = wait_decided(&lab, "one that is held", shrink(DecisionEffect::Paused)).await.expect("held");
-    assert_eq!(in_state(&lab, NodeState::Active).await.expect("said").len(), 4, "{held:#?}");
+    let held = wait_decided(&lab, "a decision that the pause blocks", shrink(DecisionEffect::Paused)).await.expect("held");
+    assert_eq!(in_state(&lab, NodeState::Active).await.expect("it is reported").len(), 4, "{held:#?}");
 
-    // It drains one.
+    // After `resume`, the orchestrator drains one node.
     let mut follows = tokio::process::Command::new(lab::programs::of_workspace("mtxfleet").expect("built"));
     follows.args(["decisions", "--last", "0", "--follow", "--agent", &at]).stdout(std::process::Stdio::piped());
     let mut follows = follows.kill_on_drop(true).spawn().expect("started");
@@ -149,13 +150,13 @@ async fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_
     tokio::time::timeout(PATIENCE, shown("distribution: ")).await.expect("its heading");
     command(&["resume", "distribution"]).await;
     let first = wait_drained(&lab, 1).await.expect("drained");
-    tokio::time::timeout(PATIENCE, shown(" drain ")).await.expect("whoever follows is shown it");
-    assert!(in_state(&lab, NodeState::Active).await.expect("said").contains(&kept), "it is protected");
+    tokio::time::timeout(PATIENCE, shown(" drain ")).await.expect("--follow prints the decision");
+    assert!(in_state(&lab, NodeState::Active).await.expect("it is reported").contains(&kept), "it is protected");
     command(&["unprotect", kept.as_str()]).await;
     assert_eq!(first[0].outcome, DrainOutcome::Completed);
     assert!(first[0].reason.starts_with("plan ") && first[0].phases.len() == 5, "{:#?}", first[0]);
 
-    // And another, until load returns.
+    // It starts a second drain, and cancels it when load returns.
     wait_for("a second drain", SOON, async || -> Result<()> {
         let draining = in_state(&lab, NodeState::Draining).await?;
         ensure!(draining.len() == 1, "{draining:?}; {:#?}", orchestrator(&lab).await?.decisions.last());
@@ -177,29 +178,29 @@ async fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_
     .await
     .expect("put back");
 
-    // Any agent says why.
+    // Any agent can show the decisions.
     let args = ["decisions", "--role", "distribution", "--last", "100", "--agent", &at];
     let (_, text) = mtxfleet(&token, &args).await.expect("it ends");
-    // Which decisions are among the last ten that it heard of is a matter of time; all were seen above.
+    // Check only the heading. Which decisions this agent still has depends on timing, and all were checked above.
     for part in ["distribution: dist-", "orchestrates, in term"] {
         assert!(text.contains(part), "{part} in\n{text}");
     }
     notes::ran(&format!("orchestrated drains and a cancelled one, on {}", lab.server.kind));
 
     drop(more);
-    let results = audience.finish().await.expect("comparable");
+    let results = audience.finish().await.expect("the frames can be compared");
     for worker in &results.workers {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
     }
 
-    // What an agent saw of the fleet outlives it. In its first moments it counts nothing anew.
-    lab.nodes[0].restart_agent().await.expect("it comes up");
+    // Availability history survives an agent restart. The agent cannot have counted this much time since restarting.
+    lab.nodes[0].restart_agent().await.expect("it starts");
     let agent = &lab.nodes[0].agent;
     let seen = wait_for("its availability", PATIENCE, async || -> Result<AvailabilityView> {
         let view = agent.availability().await?;
-        ensure!(view.at.0 > 0, "not reckoned yet");
+        ensure!(view.at.0 > 0, "not computed yet");
         Ok(view)
     });
     let lines = seen.await.expect("reckoned").lines;
-    assert!(lines.iter().any(|line| line.day.watched_seconds > 10), "it began anew: {lines:#?}");
+    assert!(lines.iter().any(|line| line.day.watched_seconds > 10), "the history was reset: {lines:#?}");
 }

@@ -1,4 +1,4 @@
-//! The script for web pages, `players/mtxfleet.js`, in a browser that is made up.
+//! Runs the unit tests of the web player, `players/mtxfleet.js`, in Node.js with a mock browser.
 
 use std::process::Command;
 
@@ -8,7 +8,7 @@ use mtxfleet_tests::notes;
 #[test]
 fn the_script_for_web_pages_passes_its_own_tests() {
     let Ok(node) = programs::find("node") else {
-        return notes::skipped("the script for web pages by itself", "node is not on PATH (Debian: nodejs)");
+        return notes::skipped("the web player's unit tests", "node is not on PATH (Debian: nodejs)");
     };
     let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/../players/tests.js");
     let output = Command::new(node).arg(tests).output().expect("node runs");

@@ -1,8 +1,12 @@
-//! Viewers with `players/mtxfleet.js`, on a page of another origin and at a stream's own address, behind `mtxfleet balancer`: what a
-//! drain and a crash of their node are to them, and to viewers on MediaMTX's own pages and with other players after them; then a node
-//! that comes, and a drain of the camera's own. `MTXFLEET_PLAYER_ROUNDS` says how often each of the first two (1),
-//! `MTXFLEET_PLAYER_CRASHES` how often the second where that is less, and `MTXFLEET_PLAYER_PAGES` on which pages alone:
-//! `Ours,MediaMtx-Hls`.
+//! Tests web viewers behind `mtxfleet balancer` through drains and crashes. It compares `players/mtxfleet.js` (on
+//! another origin and at the stream's own URL) with MediaMTX's pages and a third-party player. Further tests add a node
+//! and drain the camera's ingestion node.
+//!
+//! Environment variables:
+//!
+//! - `MTXFLEET_PLAYER_ROUNDS`: the number of drains and crashes per page (default 1).
+//! - `MTXFLEET_PLAYER_CRASHES`: a lower number of crashes.
+//! - `MTXFLEET_PLAYER_PAGES`: the pages to test, such as `Ours,MediaMtx-Hls`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -26,44 +30,46 @@ use tokio::net::TcpListener;
 
 use super::viewers::{Kind, all_come_back, all_settled, balanced, fleet, owner_beside, real, sessions};
 
-/// With some time for a machine that also runs the fleet and the browser.
+/// Allows for a machine that also runs the fleet and the browser.
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
-/// Viewers with our script take up to 12 s to leave, and where nobody has read the stream, its pictures begin with the second keyframe.
+/// Viewers with our player take up to 12 s to leave. On a node where the stream has no readers yet, playback starts
+/// only at the second keyframe.
 const DRAIN: &str = "viewer_window = \"25s\"\nviewer_cut = \"1s\"\n";
 
-/// Seconds between two pictures.
+/// The time between two frames, in seconds.
 const PICTURE: f64 = 0.04;
 
-/// Seconds without a new picture that nobody sees, when a drained node is left: held by the median of several rounds.
+/// The longest gap in seconds that a viewer would not notice when switching nodes. The median of several rounds must
+/// not exceed it.
 const UNSEEN: f64 = 2.0 * PICTURE;
 
-/// So many rounds have one that says something.
+/// The number of rounds needed for a meaningful median.
 const SEVERAL: usize = 5;
 
-/// Seconds for which a crash of their node may stop the pictures of 95 in 100 who have our script, but for [`keyframes`].
+/// The limit in seconds on the 95th percentile of the freeze after a crash with our player, not counting [`keyframes`].
 const CRASHED: f64 = 2.0;
 
-/// And of each, where there are too few to say that.
+/// The limit in seconds that applies if there are too few crashes for a percentile.
 const AT_MOST: f64 = 10.0;
 
-/// So many crashes say something of 95 in 100.
+/// The number of crashes needed for a meaningful 95th percentile.
 const MANY: usize = 20;
 
-/// Seconds that a node waits for keyframes, which come every 2 s, where nobody has read the stream yet: WebRTC begins with one, and
-/// HLS once a segment is whole, with the next.
+/// Returns how many seconds a node without readers waits for keyframes, which come every 2 s. WebRTC needs one
+/// keyframe, and HLS needs two to complete a segment.
 const fn keyframes(kind: Kind) -> f64 {
     if matches!(kind, Kind::Hls) { 4.0 } else { 2.0 }
 }
 
 #[derive(Debug, Clone, Copy)]
 pub enum Page {
-    /// Of another site, with our script.
+    /// A page on another origin that uses our player.
     Ours,
-    /// What a stream's own address shows, with the same script.
+    /// The page at the stream's own URL, which uses the same player.
     Address,
     MediaMtx,
-    /// Another player, with the rule that the guide gives for it.
+    /// A third-party player with the reconnect logic from the guide.
     Other,
 }
 
@@ -78,22 +84,22 @@ async fn a_page_with_our_script_shows_nothing_of_a_drain_and_little_of_a_crash_o
     let Some(server) = real("pages with our script in a browser").await else { return };
     let times = |name, usual: usize| std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(usual);
     let rounds = times("MTXFLEET_PLAYER_ROUNDS", 1);
-    watched(server, rounds, times("MTXFLEET_PLAYER_CRASHES", rounds).max(1)).await.expect("they watch");
+    watched(server, rounds, times("MTXFLEET_PLAYER_CRASHES", rounds).max(1)).await.expect("the scenario passes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_with_our_script_shows_nothing_of_a_node_that_comes_and_comes_back_after_its_cameras_goes_on_mediamtx() {
     let Some(server) = real("pages with our script, and the camera's ingestion node").await else { return };
-    nodes_come_and_go(server).await.expect("they watch");
+    nodes_come_and_go(server).await.expect("the scenario passes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_of_another_site_plays_through_tls_and_where_no_udp_gets_through_on_mediamtx() {
     let Some(server) = real("pages with our script through TLS and without UDP").await else { return };
-    through_tls_without_udp(server).await.expect("they watch");
+    through_tls_without_udp(server).await.expect("the scenario passes");
 }
 
-/// The camera publishes, so it is cut when its node drains, and with it whoever watches.
+/// The camera publishes directly, so draining its node disconnects it and all its viewers.
 async fn nodes_come_and_go(server: ServerBinary) -> Result<()> {
     let _turn = lab::turn_alone().await;
     let builder = Lab::builder().ingestion(2).distribution(2).pulled([CameraKind::H264]).settings(Settings::demo());
@@ -118,7 +124,7 @@ async fn nodes_come_and_go(server: ServerBinary) -> Result<()> {
     balancer.wait_open(&[late]).await?;
     let now = all_settled(&lab, &viewers).await?;
     for ((before, shown), (after, seen)) in was.iter().zip(&now) {
-        ensure!(before == after && shown.cuts.len() == seen.cuts.len(), "touched by a node that came: {seen:?}");
+        ensure!(before == after && shown.cuts.len() == seen.cuts.len(), "a joining node affected the viewer: {seen:?}");
     }
 
     let record = drain::run(&lab.node(&owner)?.agent, "test", DRAIN_WITHIN, |_| {}).await?;
@@ -150,7 +156,7 @@ async fn watched(server: ServerBinary, rounds: usize, crashes: usize) -> Result<
         let (mut drained, mut by_itself, mut killed) = (Vec::new(), Vec::new(), Vec::new());
         for round in 0..rounds {
             drained.push(drained_under(&lab, &balancer, page, kind, &viewer).await?);
-            // Since that drain began, without a change of nodes.
+            // The longest gap since that drain began, excluding the node switch.
             by_itself.push(viewer.look().await?.longest);
             if round < crashes {
                 killed.push(killed_under(&mut lab, &balancer, page, kind, &viewer).await?);
@@ -162,7 +168,8 @@ async fn watched(server: ServerBinary, rounds: usize, crashes: usize) -> Result<
         drained.sort_by(f64::total_cmp);
         ensure!(!is_ours || rounds < SEVERAL || at(&drained, 0.5) <= UNSEEN, "{kind:?}, drained: {drained:?}");
         notes::ran(&format!(
-            "{page:?}, {kind:?}: without a new picture when a drain changes nodes {}, between others meanwhile {}, after a kill {}",
+            "{page:?}, {kind:?}: gap at the node switch in a drain {}, longest other gap {}, freeze after a \
+             kill {}",
             spread(drained),
             spread(by_itself),
             spread(killed)
@@ -174,7 +181,7 @@ async fn watched(server: ServerBinary, rounds: usize, crashes: usize) -> Result<
     Ok(())
 }
 
-/// Whoever leaves by himself is gone, and no drain finds anybody to cut.
+/// Checks that closing the player ends its sessions, so that a later drain disconnects no viewer.
 async fn leaves(lab: &Lab, page: Page, kind: Kind, viewer: &Viewer) -> Result<()> {
     let node = node_of(lab, page, kind, viewer).await?;
     viewer.run("player.close();").await?;
@@ -195,7 +202,7 @@ async fn through_tls_without_udp(server: ServerBinary) -> Result<()> {
     let _turn = lab::turn_alone().await;
     let folder = tempfile::tempdir()?;
     let certificate = certificate(folder.path())?;
-    let options = ["--certificate", certificate.to_str().context("a name in letters")?];
+    let options = ["--certificate", certificate.to_str().context("the path is not UTF-8")?];
     let (mut lab, balancer) = balanced(fleet(server, DRAIN), &options).await?;
     let nodes: Vec<NodeId> = lab.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
     for node in &nodes {
@@ -208,28 +215,28 @@ async fn through_tls_without_udp(server: ServerBinary) -> Result<()> {
     for kind in [Kind::WebRtc, Kind::Hls] {
         let viewer = open(&lab, Page::Ours, kind, "https").await?;
         let drained = drained_under(&lab, &balancer, Page::Ours, kind, &viewer).await?;
-        notes::ran(&format!("{kind:?} through TLS, without UDP: {drained:.2} s without a new picture in a drain"));
+        notes::ran(&format!("{kind:?} over TLS without UDP: a gap of {drained:.2} s in a drain"));
     }
     Ok(())
 }
 
-/// Its server sends WebRTC's pictures over TCP only.
+/// Reconfigures the node's server to send WebRTC media over TCP only.
 async fn take_udp_away(lab: &mut Lab, node: &NodeId) -> Result<()> {
     let file = lab.folder().join(node.as_str()).join("mediamtx.yml");
     let server = &mut lab.node_mut(node)?.server;
-    let media = server.at.web.context("it serves browsers")?.media;
+    let media = server.at.web.context("the web ports are not enabled")?.media;
     let line = |transport: &str, address: &str| format!("webrtcLocal{transport}Address: \"{address}\"");
     let text = std::fs::read_to_string(&file)?;
     let (udp, tcp) = (line("UDP", &media.to_string()), line("TCP", ""));
     ensure!(text.contains(&udp) && text.contains(&tcp), "{text}");
-    // It takes nobody over TCP at an address that is no interface's own.
+    // MediaMTX accepts WebRTC over TCP only on an address that is assigned to an interface.
     let text = text.replace(&udp, &line("UDP", "")).replace(&tcp, &line("TCP", "127.0.0.1:0"));
     std::fs::write(&file, text)?;
     server.process.restart()?;
     server.wait_ready().await
 }
 
-/// A certificate that vouches for itself, with its key, in one file.
+/// Generates a self-signed certificate and its key in one file.
 fn certificate(folder: &Path) -> Result<PathBuf> {
     let make = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -days 2 -subj /CN=live.example -keyout tls.key -out tls.crt";
     let made = Command::new(programs::find("openssl")?).args(make.split(' ')).current_dir(folder).output()?;
@@ -240,10 +247,11 @@ fn certificate(folder: &Path) -> Result<PathBuf> {
 }
 
 async fn open(lab: &Lab, page: Page, kind: Kind, scheme: &str) -> Result<Viewer> {
-    let web = lab.balancer.web.clone().context("the lab has web frontends")?;
+    let web = lab.balancer.web.clone().context("the test cluster has no web frontends")?;
     let (hls, whep) = (format!("{scheme}://{}", web.hls.bind), format!("{scheme}://{}", web.whep.bind));
     let ours = async |options: String| {
-        // Anybody may watch here. A login makes the browser ask before each request to another site.
+        // No authentication is needed here, but the Authorization header makes the browser send a CORS preflight for
+        // each request.
         let text = format!(
             "<!doctype html><div id=box><video muted></video></div><script src={hls}/cam1/hls.min.js></script>\
              <script src={hls}/mtxfleet/player.js></script><pre id=message></pre><script>\
@@ -269,7 +277,7 @@ async fn open(lab: &Lab, page: Page, kind: Kind, scheme: &str) -> Result<Viewer>
     Viewer::watch(&format!("{page:?}-{}-{scheme}", kind.name()), &url, lab.folder(), &lab.logs()).await
 }
 
-/// The page for other players, as `docs/guide/players.md` has it.
+/// Returns the example page for third-party players from `docs/guide/players.md`.
 fn of_the_guide(hls: &str) -> Result<String> {
     let guide = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/players.md"))?;
     let (_, rest) = guide.split_once("## Other players").context("no such section")?;
@@ -280,7 +288,7 @@ fn of_the_guide(hls: &str) -> Result<String> {
     Ok(format!("<!doctype html><script src={hls}/cam1/hls.min.js></script><script>{PLAYS_HLS}</script>{page}"))
 }
 
-/// Makes a browser play HLS by itself, as iPhones do.
+/// Emulates the native HLS playback of iPhones.
 const PLAYS_HLS: &str = "{
     const own = Object.getOwnPropertyDescriptor(HTMLMediaElement.prototype, 'src');
     let hls, failed;
@@ -296,7 +304,7 @@ const PLAYS_HLS: &str = "{
     Object.defineProperty(HTMLMediaElement.prototype, 'error', { get: () => failed });
 }";
 
-/// The address of a page of its own origin, until the test ends.
+/// Serves a page from a separate origin until the test ends, and returns its URL.
 async fn served(text: String) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}/", listener.local_addr()?);
@@ -305,7 +313,7 @@ async fn served(text: String) -> Result<String> {
     Ok(url)
 }
 
-/// The node that it plays from.
+/// Returns the node from which the viewer is playing.
 async fn node_of(lab: &Lab, page: Page, kind: Kind, viewer: &Viewer) -> Result<NodeId> {
     let mut found = None;
     wait_for("one session", DRAIN_WITHIN, async || -> Result<()> {
@@ -313,7 +321,7 @@ async fn node_of(lab: &Lab, page: Page, kind: Kind, viewer: &Viewer) -> Result<N
         ensure!(seen.still < 0.5, "{seen:?}");
         found = match page {
             Page::Ours | Page::Address => seen.node.as_deref().map(NodeId::new).transpose()?,
-            // The pages before have left, and their sessions end some time later.
+            // Sessions of earlier pages may linger for a while, so wait until only one remains.
             Page::MediaMtx | Page::Other => match &sessions(lab, kind).await?[..] {
                 [one] => Some(one.node.clone()),
                 others => anyhow::bail!("{others:?}"),
@@ -322,10 +330,10 @@ async fn node_of(lab: &Lab, page: Page, kind: Kind, viewer: &Viewer) -> Result<N
         found.is_some().then_some(()).context("it does not play")
     })
     .await?;
-    found.context("seen")
+    found.context("nothing was observed")
 }
 
-/// Seconds for which no new picture came.
+/// Drains the viewer's node and returns the gap in playback, in seconds.
 async fn drained_under(lab: &Lab, balancer: &FleetBalancer, page: Page, kind: Kind, viewer: &Viewer) -> Result<f64> {
     let node = node_of(lab, page, kind, viewer).await?;
     viewer.count_anew().await?;
@@ -338,14 +346,14 @@ async fn drained_under(lab: &Lab, balancer: &FleetBalancer, page: Page, kind: Ki
     lab.wait_in_service(&node, PATIENCE).await?;
     balancer.wait_open(&[node]).await?;
     let after = viewer.look().await?;
-    ensure!(after.node == seen.node && after.cuts.len() == seen.cuts.len(), "cut by a node that came: {after:?}");
+    ensure!(after.node == seen.node && after.cuts.len() == seen.cuts.len(), "a returning node interrupted playback: {after:?}");
     let stood = stood_still(&seen, &before);
     if !page.has_our_script() {
-        ensure!(seen.cuts.len() <= before.cuts.len() + 1, "cut twice: {before:?} {seen:?}");
+        ensure!(seen.cuts.len() <= before.cuts.len() + 1, "interrupted twice: {before:?} {seen:?}");
         return Ok(stood);
     }
     let changes = &seen.changes[before.changes.len()..];
-    // A busy machine lets one wait by itself: see [`UNSEEN`].
+    // A busy machine causes gaps of its own, so allow more than `MAX_UNNOTICED_GAP` for a single round.
     let unseen = UNSEEN.max(seen.longest).max(0.25);
     ensure!(stood == 0.0 && matches!(changes, [one] if *one < unseen), "{kind:?}, drained: {before:?} {seen:?}");
     Ok(changes[0])
@@ -366,7 +374,7 @@ async fn killed_under(lab: &mut Lab, balancer: &FleetBalancer, page: Page, kind:
     Ok(stood_still(&seen, &before))
 }
 
-/// Seconds, since `before`. (The sum of none is -0.0.)
+/// Returns the total freeze time in seconds since `before`. `abs` turns the -0.0 of an empty sum into 0.0.
 fn stood_still(seen: &Seen, before: &Seen) -> f64 {
     seen.cuts[before.cuts.len()..].iter().sum::<f64>().abs()
 }
@@ -387,7 +395,7 @@ fn spread(mut seconds: Vec<f64>) -> String {
     format!("{half:.2} s (p95 {most:.2} s, longest {all:.2} s, {} times)", seconds.len())
 }
 
-/// Which so many of these have not passed; they are in order.
+/// Returns a percentile of the sorted values. `share` is between 0 and 1.
 fn at(seconds: &[f64], share: f64) -> f64 {
     seconds[((seconds.len() - 1) as f64 * share).round() as usize]
 }

@@ -1,5 +1,5 @@
-//! What agents tell a real Prometheus during a drain and the death of a camera: the dashboard has something to show, and the alerts
-//! for both fire.
+//! Scrapes the agents with a real Prometheus during a drain and a camera failure. Every dashboard query must return
+//! data, and the alerts for both events must fire.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,11 +19,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/ref/alerts.yml");
-/// What each alert is for, as series.
+/// The promtool test cases for the alert rules.
 const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/data/alerts.yml");
 const DASHBOARD: &str = include_str!("../../docs/ref/dashboard.json");
 
-/// A worker that hangs is cut off after 5 s.
+/// The drain disconnects a hung worker after 5 s.
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
 struct Prometheus {
@@ -31,10 +31,10 @@ struct Prometheus {
     url: String,
 }
 
-/// A series at this moment.
+/// One series of an instant query.
 #[derive(Debug, Deserialize)]
 struct Series {
-    /// When, and the figure as text.
+    /// The timestamp, and the value as text.
     value: (f64, String),
 }
 
@@ -46,13 +46,13 @@ struct Alert {
 }
 
 impl Prometheus {
-    /// Asks all agents of the lab every second.
+    /// Starts Prometheus, which scrapes every agent once per second.
     async fn start(lab: &Lab) -> Result<Self> {
         let agents: Vec<String> = lab.nodes.iter().map(|node| node.agent.http.to_string()).collect();
         let job = json!({ "job_name": "mtxfleet", "static_configs": [{ "targets": agents }] });
         let times = json!({ "scrape_interval": "1s", "evaluation_interval": "1s" });
         let config = lab.folder().join("prometheus.yml");
-        // JSON is YAML.
+        // JSON is valid YAML.
         std::fs::write(
             &config,
             json!({ "global": times, "rule_files": [RULES], "scrape_configs": [job] }).to_string(),
@@ -64,7 +64,7 @@ impl Prometheus {
             format!("--web.listen-address={listen}"),
         ]);
         let mut prometheus = Self { process: recipe.start(&lab.logs())?, url: format!("http://{listen}") };
-        wait_for("Prometheus to have heard every agent twice", PATIENCE, async || -> Result<()> {
+        wait_for("Prometheus to scrape every agent twice", PATIENCE, async || -> Result<()> {
             prometheus.process.check_alive()?;
             let heard = prometheus.query("sum_over_time(up{job=\"mtxfleet\"}[1m]) > 1").await?;
             ensure!(heard.len() == agents.len(), "{heard:?}");
@@ -91,7 +91,7 @@ impl Prometheus {
     }
 }
 
-/// Each panel's queries give figures, and not only such as `NaN`.
+/// Checks that every panel's queries return finite values.
 async fn dashboard_shows_figures(prometheus: &Prometheus) -> Result<()> {
     let dashboard: Value = serde_json::from_str(DASHBOARD)?;
     let fleets = prometheus.get("label/cluster/values", &[]).await?;
@@ -106,7 +106,7 @@ async fn dashboard_shows_figures(prometheus: &Prometheus) -> Result<()> {
     Ok(())
 }
 
-/// A camera dies, and a node drains while a worker hangs that reads there.
+/// Kills a camera, and drains a node on which a frozen worker is reading.
 async fn let_things_happen(lab: &mut Lab) -> Result<()> {
     lab.nodes[0].agent.wait_known("cam2").await?;
     let mut worker = WorkerProcess::start(lab, "anpr-1", "cam1", None, true)?;
@@ -117,7 +117,7 @@ async fn let_things_happen(lab: &mut Lab) -> Result<()> {
         Ok(())
     })
     .await?;
-    let (node, _) = reads_at.context("known")?;
+    let (node, _) = reads_at.context("it is not known")?;
     worker.process.freeze();
     lab.cameras[1].process.kill();
     let record = drain::run(&lab.node(&node)?.agent, "test", DRAIN_WITHIN, |_| {}).await?;
@@ -135,7 +135,7 @@ fn each_alert_fires_for_what_it_is_for_and_none_while_all_is_well() {
     assert!(tried.status.success(), "{tried:?}");
     let [rules, cases] = [RULES, CASES].map(|file| std::fs::read_to_string(file).expect("readable"));
     for alert in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
-        assert!(cases.contains(&format!("alertname=\"{alert}\"")), "{alert} is tried on nothing");
+        assert!(cases.contains(&format!("alertname=\"{alert}\"")), "{alert} has no test case");
     }
 }
 
@@ -149,10 +149,10 @@ async fn prometheus_has_figures_for_the_whole_dashboard_and_alerts_of_a_dead_cam
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
 
     let _turn = lab::turn().await;
-    // Somebody decides, too: the dashboard shows what is wanted.
+    // Enable an orchestrator, because the dashboard also shows the desired cluster size.
     let settings = Settings { drain: "worker_deadline = \"5s\"\n".to_owned(), ..lab::leadership::settings() };
     let builder = Lab::builder().cameras([CameraKind::H264; 2]).settings(settings);
-    let mut lab = builder.start().await.expect("a fleet");
+    let mut lab = builder.start().await.expect("the fleet starts");
     let prometheus = Prometheus::start(&lab).await.expect("it asks");
     let_things_happen(&mut lab).await.expect("a drain");
 

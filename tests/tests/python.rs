@@ -1,5 +1,5 @@
-//! The wheel as a Python program has it: installed into an empty virtual environment, and a whole worker that reads
-//! through drains, its own death and the crash of a node.
+//! Tests the Python wheel, installed into an empty virtual environment. A complete worker reads through drains, its own
+//! crash and the crash of a node.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -21,22 +21,23 @@ use serde::Deserialize;
 
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
-/// Python looks for signals every 100 ms, and closing waits 2 s at most for the last reports; a busy machine takes longer.
+/// Python checks for signals every 100 ms, and closing waits up to 2 s for the last reports. A busy machine is slower.
 const STOPS_WITHIN: Duration = Duration::from_secs(30);
 
-/// Frames that every worker gets between two events: more than a GOP.
+/// Frames that every worker must receive between two events. This is more than one GOP.
 const AT_REST: u64 = 60;
 
-/// A program that decodes may be so far behind its camera, on a busy machine. Whatever came before its last frame counts.
+/// How far a decoding worker may lag behind its camera on a busy machine. All frames before its last one must still be
+/// present.
 const BEHIND: Duration = Duration::from_secs(10);
 
-/// Frames that a decoder may hold back at the end.
+/// Frames that a decoder may still be holding at the end.
 const HELD_BACK: u64 = 32;
 
-/// Frames after the start of each life when the worker is killed, and the milliseconds until it is started again.
+/// For each kill of the worker: how many frames it reads first, and the milliseconds until it is restarted.
 const LIVES: [(u64, u64); 3] = [(45, 1500), (30, 0), (60, 700)];
 
-/// What `examples/worker.py` prints at its end.
+/// The summary that `examples/worker.py` prints when it exits.
 #[derive(Debug, Deserialize)]
 struct Seen {
     gaps: Vec<String>,
@@ -49,7 +50,7 @@ struct Counters {
     handovers: u64,
 }
 
-/// A worker in Python, and what its camera sent.
+/// A Python worker and the reference recording of its camera.
 struct Reading {
     process: Process,
     stream: &'static str,
@@ -66,7 +67,7 @@ async fn python_workers_have_every_frame_through_drains_their_own_death_and_a_cr
         notes::skipped("Python workers", "no wheel was built; `make release-test` builds it");
         return;
     };
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let wheel = format!("{}[av]", wheel.display());
     let python =
         Python::install(&[&wheel, "mypy"], folder.path()).await.expect("it installs into an empty environment");
@@ -113,7 +114,7 @@ async fn refuses_what_is_wrong(python: &Python) {
     }
 }
 
-/// At a server that takes connections and says nothing: the wait lasts, and is Python's to interrupt.
+/// Opens a stream on a server that never responds. The wait must release the GIL and be interruptible.
 async fn lets_other_threads_run_and_hears_ctrl_c(python: &Python) {
     let told = python
         .script(
@@ -121,7 +122,7 @@ async fn lets_other_threads_run_and_hears_ctrl_c(python: &Python) {
              silent = socket.create_server(('127.0.0.1', 0))\n\
              url = f'rtsp://127.0.0.1:{silent.getsockname()[1]}'\n\
              turns, sent = [], []\n\
-             # A shell starts what is to run in the background deaf to it.\n\
+             # Shells make background jobs ignore SIGINT.\n\
              signal.signal(signal.SIGINT, signal.default_int_handler)\n\
              def other():\n \
              while time.monotonic() < begun + 3: turns.append(time.sleep(0.005))\n \
@@ -137,11 +138,11 @@ async fn lets_other_threads_run_and_hears_ctrl_c(python: &Python) {
         .expect("it is interrupted");
     let (turns, after) = told.trim().split_once(' ').expect("two numbers");
     let (turns, after): (u32, f64) = (turns.parse().expect("a count"), after.parse().expect("seconds"));
-    // Signals are looked for every 100 ms: a GIL held all that time would leave 30.
+    // Signals are checked every 100 ms. If the GIL were held in between, the other thread would get only 30 turns.
     assert!(turns > 60, "another thread had {turns} turns of 5 ms in three seconds: the GIL is held");
-    // Unheard, it would be the 30 s of opening.
-    assert!(after < 5.0, "Ctrl-C was heard after {after} s");
-    notes::ran(&format!("Python: Ctrl-C heard after {:.0} ms while nothing comes", after * 1e3));
+    // If the signal were ignored, the call would take the full open timeout of 30 s.
+    assert!(after < 5.0, "Ctrl-C took effect after {after} s");
+    notes::ran(&format!("Python: Ctrl-C took effect after {:.0} ms while waiting for a stream", after * 1e3));
 }
 
 async fn waits_again_after_a_timeout(python: &Python) {
@@ -159,12 +160,12 @@ async fn waits_again_after_a_timeout(python: &Python) {
         )
         .await
         .expect("it ends");
-    assert_eq!(told.split_whitespace().collect::<Vec<_>>(), ["TimeoutError"; 2], "a timeout is no end of the stream");
+    assert_eq!(told.split_whitespace().collect::<Vec<_>>(), ["TimeoutError"; 2], "a timeout must not end the stream");
 }
 
 async fn is_typed(python: &Python, folder: &Path) {
     let example = example().display().to_string();
-    // Elsewhere than here, where a folder of the same name would be taken for the package.
+    // Run in another directory, where no source directory can shadow the installed package.
     for (program, args) in
         [("mypy", &["--strict", &example][..]), ("mypy", &["--strict", "-p", "mtxfleet"]), ("stubtest", &["mtxfleet"])]
     {
@@ -191,7 +192,7 @@ async fn reads_on(python: &Python, folder: &Path) -> Result<()> {
         let process = python.worker(&lab, name, &example(), &[&fixed[..], options].concat())?;
         workers.push(Reading { process, stream, codec, database, decodes: options.contains(&"--decode"), truth });
         all_read_on(&mut workers).await?;
-        // Of who has one leg: the one with two need not share a node with it.
+        // Drain only the nodes of single-leg workers. The two-leg worker may be on other nodes.
         if let [(node, _)] = &lab.legs_of(stream).await?[..] {
             to_drain.insert(node.clone());
         }
@@ -226,7 +227,7 @@ async fn reads_on(python: &Python, folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Started again without a recording, it lacks what came meanwhile.
+/// Checks that a worker restarted without recordings is notified of the gap.
 async fn is_told_what_it_lacks(python: &Python, lab: &Lab, folder: &Path) -> Result<()> {
     python
         .script(&format!(
@@ -246,18 +247,18 @@ async fn is_told_what_it_lacks(python: &Python, lab: &Lab, folder: &Path) -> Res
             lab::CLUSTER
         ))
         .await
-        .context("a gap that is told")?;
+        .context("the gap must be reported")?;
     Ok(())
 }
 
-/// Everything that this worker stored, beside what its camera sent.
+/// Compares everything that the worker stored with what its camera sent.
 async fn check(python: &Python, mut worker: Reading) -> Result<()> {
     let (name, database) = (worker.process.name().to_owned(), worker.database.display().to_string());
-    // The database knows no times, so all that it holds came by now.
+    // The database has no arrival times, so treat every frame as having arrived now.
     let ended = Instant::now();
     let seen = interrupt(&mut worker.process).await?;
     let recording = worker.truth.stop().await;
-    ensure!(recording.ends.is_empty(), "the recording was cut off: {:?}", recording.ends);
+    ensure!(recording.ends.is_empty(), "the reference recording was disconnected: {:?}", recording.ends);
     let video = worker.database.with_extension("video");
     let counted = python
         .script(&format!(
@@ -279,11 +280,11 @@ async fn check(python: &Python, mut worker: Reading) -> Result<()> {
     let hashes = vcl_hashes_annex_b(worker.codec, &std::fs::read(&video)?);
     let arrivals: Vec<Arrival> = hashes.into_iter().map(|hash| Arrival { hash, at: ended }).collect();
     let found = compare(&recording.arrivals, &arrivals, ended - BEHIND)?;
-    ensure!(found.is_perfect() && gaps == 0, "{name}: {found:#?}, and was told of {gaps} gaps: {:?}", seen.gaps);
+    ensure!(found.is_perfect() && gaps == 0, "{name}: {found:#?}; {gaps} gaps were reported: {:?}", seen.gaps);
     ensure!(name != "py-sync" || recorded > 0, "it was killed, and read no recording");
     ensure!(name != "py-asyncio" || seen.counters.handovers > 0, "{name} was not moved: {seen:?}");
     if worker.decodes {
-        // From the first keyframe on each picture was shown, in one life or another.
+        // From the first keyframe on, every frame must have been decoded in some run.
         ensure!(shown > frames / 2 && not_shown == 0, "{name}: {shown} of {frames}, {not_shown} left out");
         ensure!(seen.shape.len() == 3 && seen.shape[2] == 3, "height, width and three colours: {:?}", seen.shape);
     } else {
@@ -303,7 +304,7 @@ async fn all_read_on(workers: &mut [Reading]) -> Result<()> {
     Ok(())
 }
 
-/// Waits for so many frames more, as Prometheus is told of them.
+/// Waits until the worker's frame counter metric has risen by `more`.
 async fn reads(worker: &mut Reading, more: u64) -> Result<()> {
     let mut wanted = None;
     wait_for(format!("{} to read", worker.process.name()), PATIENCE, async || -> Result<()> {
@@ -320,10 +321,10 @@ async fn reads(worker: &mut Reading, more: u64) -> Result<()> {
         Ok(())
     })
     .await
-    .with_context(|| format!("its log ends:\n{}", worker.process.log_tail()))
+    .with_context(|| format!("last lines of its log:\n{}", worker.process.log_tail()))
 }
 
-/// Ctrl-C, and what the script says then.
+/// Sends SIGINT and returns the summary that the script prints.
 async fn interrupt(worker: &mut Process) -> Result<Seen> {
     worker.check_alive()?;
     worker.signal(libc::SIGINT);
@@ -333,7 +334,7 @@ async fn interrupt(worker: &mut Process) -> Result<Seen> {
         Ok(())
     })
     .await
-    .with_context(|| format!("Ctrl-C ends it; its log ends:\n{}", worker.log_tail()))?;
+    .with_context(|| format!("the script did not exit on Ctrl-C; last lines of its log:\n{}", worker.log_tail()))?;
     let log = std::fs::read_to_string(worker.log_path())?;
     let last = log.lines().rev().find(|line| line.starts_with('{')).with_context(|| format!("no result in:\n{log}"))?;
     Ok(serde_json::from_str(last)?)

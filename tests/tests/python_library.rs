@@ -1,5 +1,5 @@
-//! What Python programs write in their first hours with the wheel: one look, the newest pictures, some of them, mistakes; then many
-//! cameras in one loop. Those programs are in `python_library`.
+//! Runs the Python programs in `python_library`, which use the wheel as a new user would. They take snapshots, sample
+//! frames, make common mistakes, and read many cameras in one loop.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
 use mtxfleet_tests::lab::{self, Lab};
 use mtxfleet_tests::notes;
 
-/// Nothing where no wheel was built.
+/// Installs the wheel, or reports a skip and returns `None` if it was not built.
 async fn python(what: &str, folder: &Path) -> Option<Python> {
     let Some(wheel) = std::env::var_os(WHEEL).map(PathBuf::from) else {
         notes::skipped(what, "no wheel was built; `make release-test` builds it");
@@ -32,10 +32,10 @@ async fn end_of(program: &mut Process) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn python_programs_look_once_take_the_newest_pickle_and_are_told_of_mistakes_at_once() {
     let _turn = lab::turn().await;
-    let (what, folder) = ("the Python library's comforts", tempfile::tempdir().expect("a folder"));
+    let (what, folder) = ("the Python library's convenience features", tempfile::tempdir().expect("a folder"));
     let Some(python) = python(what, folder.path()).await else { return };
     python.run("python", &[&script("choosing.py").display().to_string()], folder.path()).await.expect("it is right");
-    let lab = Lab::builder().cameras([CameraKind::H264WithBFrames]).start().await.expect("a fleet");
+    let lab = Lab::builder().cameras([CameraKind::H264WithBFrames]).start().await.expect("the fleet starts");
     end_of(&mut python.worker(&lab, "first-hour", &script("first_hour.py"), &[]).expect("it starts")).await;
     notes::ran(what);
 }

@@ -1,4 +1,4 @@
-//! Programs that know nothing of the fleet read from `mtxfleet relay`, and lose nothing in a drain, nor in a crash.
+//! Tests that ordinary RTSP clients reading from `mtxfleet relay` lose no frames in a drain or a crash.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,14 +18,14 @@ use mtxfleet_wire::{DrainOutcome, LegEnd, NodeId};
 
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
-/// Frames before, between and after drains.
+/// Frames that each reader must receive before, between and after the drains.
 const AT_REST: usize = 50;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ffmpeg_and_plain_readers_of_the_relay_lose_no_frame_in_drains_and_a_crash() {
     let _turn = lab::turn().await;
     let cameras = [CameraKind::H264WithBFrames, CameraKind::H265];
-    let mut lab = Lab::builder().cameras(cameras).start().await.expect("a fleet");
+    let mut lab = Lab::builder().cameras(cameras).start().await.expect("the fleet starts");
     notes::ran(&format!("a relay through drains and a crash, on {}", lab.server.kind));
     let truths = [lab.record_camera("cam1").await.expect("owned"), lab.record_camera("cam2").await.expect("owned")];
     wait_for("the recordings to begin", PATIENCE, async || {
@@ -45,17 +45,17 @@ async fn ffmpeg_and_plain_readers_of_the_relay_lose_no_frame_in_drains_and_a_cra
     for reader in &plain {
         assert!(reader.wait_for(AT_REST, PATIENCE).await, "{:?}\n{}", reader.ended(), relay.process.log_tail());
     }
-    // ffmpeg looks at a stream before it writes: it is there when its file grows.
+    // ffmpeg probes a stream before it writes, so wait until its file grows.
     wait_for("ffmpeg to write", PATIENCE, async || ffmpegs.iter_mut().try_for_each(|ffmpeg| ffmpeg.check_written()))
         .await
         .expect("written");
 
     let mut drained = Vec::<NodeId>::new();
     for stream in ["cam1", "cam2"] {
-        let legs = lab.legs_of(stream).await.expect("answered");
+        let legs = lab.legs_of(stream).await.expect("the request succeeds");
         assert_eq!(legs.iter().map(|(_, legs)| legs).sum::<usize>(), 1, "one upstream for all readers: {legs:?}");
         let node = legs[0].0.clone();
-        let agent = &lab.node(&node).expect("there").agent;
+        let agent = &lab.node(&node).expect("it exists").agent;
         let record = drain::run(agent, "test", DRAIN_WITHIN, |_| {}).await.expect("it ends");
         assert_eq!(record.outcome, DrainOutcome::Completed);
         assert!(record.legs.iter().any(|leg| matches!(leg.how, LegEnd::Moved(_))), "{record:#?}");
@@ -63,13 +63,13 @@ async fn ffmpeg_and_plain_readers_of_the_relay_lose_no_frame_in_drains_and_a_cra
             let more = reader.frames().len() + AT_REST;
             assert!(reader.wait_for(more, PATIENCE).await, "{:?}", reader.ended());
         }
-        agent.undrain().await.expect("answered").expect("it comes back");
+        agent.undrain().await.expect("the request succeeds").expect("the node returns to service");
         lab.wait_in_service(&node, PATIENCE).await.expect("in service");
         drained.push(node);
     }
 
-    let legs = lab.legs_of("cam1").await.expect("answered");
-    let crashed = lab.node_mut(&legs[0].0).expect("there");
+    let legs = lab.legs_of("cam1").await.expect("the request succeeds");
+    let crashed = lab.node_mut(&legs[0].0).expect("it exists");
     crashed.server.process.kill();
     crashed.agent.process.kill();
     for reader in &plain {
@@ -77,7 +77,7 @@ async fn ffmpeg_and_plain_readers_of_the_relay_lose_no_frame_in_drains_and_a_cra
         assert!(reader.wait_for(more, PATIENCE).await, "{:?}", reader.ended());
     }
 
-    assert!(packets.wait_for_sender_report(PATIENCE).await, "no wall time came");
+    assert!(packets.wait_for_sender_report(PATIENCE).await, "no sender report arrived");
     relay.process.check_alive().expect("the relay runs");
     for (figure, expected) in [
         ("mtxfleet_relay_streams", 2.0),
@@ -95,7 +95,7 @@ async fn ffmpeg_and_plain_readers_of_the_relay_lose_no_frame_in_drains_and_a_cra
     let mut read: Vec<(String, usize, Vec<Arrival>, Instant)> = Vec::new();
     for (camera, reader) in plain.into_iter().enumerate() {
         let ended = Instant::now();
-        assert_eq!(reader.ended(), None, "it was cut off");
+        assert_eq!(reader.ended(), None, "the reader was disconnected");
         let frames = reader.stop().await.into_iter().map(Arrival::from).collect();
         read.push((format!("plain reader of cam{}", camera + 1), camera, frames, ended));
     }
@@ -106,11 +106,11 @@ async fn ffmpeg_and_plain_readers_of_the_relay_lose_no_frame_in_drains_and_a_cra
     let mut recordings = Vec::new();
     for truth in truths {
         let recording = truth.stop().await;
-        assert_eq!(recording.ends, Vec::<String>::new(), "the recording was cut off");
+        assert_eq!(recording.ends, Vec::<String>::new(), "the reference recording was disconnected");
         recordings.push(recording.arrivals);
     }
     for (who, camera, frames, ended) in read {
-        let found = compare(&recordings[camera], &frames, ended).expect("comparable");
+        let found = compare(&recordings[camera], &frames, ended).expect("the frames can be compared");
         assert!(found.is_perfect(), "{who}: {found:#?}\n{log}");
         let (sent, received) = (found.sent, found.received);
         notes::ran(&format!(
@@ -125,7 +125,7 @@ async fn ffmpeg_and_plain_readers_of_the_relay_lose_no_frame_in_drains_and_a_cra
 async fn opus_and_g711_pass_through_from_a_server_that_asks_for_a_password() {
     let _turn = lab::turn().await;
     let server = tokio::task::spawn_blocking(server_binary::find).await.expect("it ends").expect("one is there");
-    let (mut addresses, folder) = (Loopback::next(), tempfile::tempdir().expect("a folder"));
+    let (mut addresses, folder) = (Loopback::next(), tempfile::tempdir().expect("a temporary directory"));
     let [at, relay_at] = [(); 2].map(|()| addresses.port().expect("free"));
     let closed = format!(
         "rtspTransports: [tcp]\nrtspAddress: {at}\nrtmp: no\nhls: no\nwebrtc: no\nsrt: no\nmoq: no\n\
@@ -152,7 +152,7 @@ async fn opus_and_g711_pass_through_from_a_server_that_asks_for_a_password() {
     for (name, _) in kinds {
         let mut readers = Vec::new();
         for url in [format!("{upstream}/{name}"), format!("rtsp://{relay_at}/{name}")] {
-            // The camera may not be there yet.
+            // The camera may not be publishing yet.
             let reader = wait_for("a stream", PATIENCE, async || {
                 let reader = PacketReader::start_packets(&url);
                 if reader.wait_for(1, PATIENCE).await { Ok(reader) } else { Err(reader.ended().unwrap_or_default()) }
@@ -163,7 +163,7 @@ async fn opus_and_g711_pass_through_from_a_server_that_asks_for_a_password() {
         let payloads = |packets: Vec<SeenPacket>, track| -> Vec<u64> {
             packets.into_iter().filter(|packet| packet.track == track).map(|packet| packet.payload_hash).collect()
         };
-        wait_for("two seconds of sound that both have", PATIENCE, async || {
+        wait_for("two seconds of audio at both readers", PATIENCE, async || {
             let (sent, passed) = (payloads(sent.packets(), 1), payloads(passed.packets(), 1));
             let both = passed.iter().filter(|payload| sent.contains(payload)).count();
             if both >= 100 { Ok(()) } else { Err(format!("{both} of {} and {}", sent.len(), passed.len())) }
@@ -173,8 +173,8 @@ async fn opus_and_g711_pass_through_from_a_server_that_asks_for_a_password() {
         let (passed, sent) = (passed.stop().await, sent.stop().await);
         for track in [0, 1] {
             let (sent, passed) = (payloads(sent.clone(), track), payloads(passed.clone(), track));
-            // Who came first has more at the beginning, who was stopped last at the end. Parameter sets come again and
-            // again, and tell no place.
+            // The two readers start and stop at different times, so align them on a payload that is unique in both.
+            // Parameter sets repeat and cannot be used for that.
             let once = |all: &[u64], payload| all.iter().filter(|other| **other == payload).count() == 1;
             let is_place = |payload: &u64| once(&passed, *payload) && once(&sent, *payload);
             let first = passed.iter().position(is_place).expect("something in common");
@@ -185,14 +185,14 @@ async fn opus_and_g711_pass_through_from_a_server_that_asks_for_a_password() {
     }
 }
 
-/// One source, no number left out or repeated, and times that never jump.
+/// Asserts that the packets have one SSRC, consecutive sequence numbers and no timestamp jumps.
 fn assert_continuous(packets: &[SeenPacket]) {
     assert!(packets.len() > AT_REST);
     for pair in packets.windows(2) {
         assert_eq!(pair[1].ssrc, pair[0].ssrc);
         assert_eq!(pair[1].sequence, pair[0].sequence.wrapping_add(1));
         let step = pair[1].rtp_timestamp.wrapping_sub(pair[0].rtp_timestamp).cast_signed();
-        // B-frames step back by up to three pictures of 3600 ticks, and a picture after them as far ahead.
+        // B-frames step back by up to three frames of 3600 ticks, and the next frame steps forward by a similar amount.
         assert!(step.abs() <= 5 * 3_600, "{pair:?}");
     }
 }

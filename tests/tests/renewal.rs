@@ -1,4 +1,4 @@
-//! All machines of a cluster are replaced for a new image, while workers read.
+//! Tests that `mtxfleet renew` replaces every machine of a cluster while workers keep reading.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use mtxfleet_tests::lab::{self, Lab, cycles, operator};
 use mtxfleet_tests::notes;
 use mtxfleet_wire::{InstanceId, MemberView, Role};
 
-/// Two launches, two drains, and a machine that has other things to do.
+/// Covers two launches and two drains on a busy machine.
 const WITHIN: Duration = Duration::from_secs(240);
 
 async fn instances(lab: &Lab) -> Result<BTreeSet<InstanceId>> {
@@ -22,16 +22,16 @@ async fn instances(lab: &Lab) -> Result<BTreeSet<InstanceId>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_command_replaces_every_machine_and_costs_workers_no_frame() {
     let _turn = lab::turn().await;
-    // As many as there are, whatever the load.
+    // Use a policy under which load does not change the cluster's size.
     let policy = CloudSettings::policy(20, Duration::from_secs(1), Duration::from_secs(60));
     let cloud = CloudSettings { min: 2, max: 3, policy, ..CloudSettings::default() };
     let builder = Lab::builder().cameras([CameraKind::H264WithBFrames]).settings(cycles::settings()).cloud(cloud);
-    let lab = builder.start().await.expect("a fleet");
+    let lab = builder.start().await.expect("the fleet starts");
     let audience = Audience::gather(&lab, PerCamera { workers: 2, controls: 0, viewers: 0 }).await.expect("readers");
     let first = instances(&lab).await.expect("listed");
     assert_eq!(first.len(), 2);
     let agent = &lab.of_role(Role::Ingestion).next().expect("one").agent;
-    // Those that have not joined by then count as new.
+    // A node that has not joined when the command runs would count as already renewed.
     wait_for("all to have joined", WITHIN, async || -> Result<()> {
         let members = agent.api.fleet().await?.members;
         let joined = |member: &MemberView| member.load.as_ref().is_some_and(|load| load.joined_after == 0);
@@ -44,7 +44,7 @@ async fn one_command_replaces_every_machine_and_costs_workers_no_frame() {
     let (done, said) = operator::mtxfleet(agent.token(), &order).await.expect("it runs");
     assert!(done && said.contains("one at a time"), "{said}");
     let began = std::time::Instant::now();
-    wait_for("two others in their places", WITHIN, async || -> Result<()> {
+    wait_for("both instances to be replaced", WITHIN, async || -> Result<()> {
         let now = instances(&lab).await?;
         ensure!(now.len() == 2 && now.is_disjoint(&first), "{now:?} after {first:?}");
         Ok(())
@@ -53,7 +53,7 @@ async fn one_command_replaces_every_machine_and_costs_workers_no_frame() {
     .expect("both are replaced");
     lab.wait_cloud_nodes(2, WITHIN).await.expect("they serve");
     audience.wait_for_more(25, WITHIN).await.expect("frames");
-    let results = audience.finish().await.expect("comparable");
+    let results = audience.finish().await.expect("the frames can be compared");
     notes::ran(&format!("two machines renewed within {:.0?}, on {}", began.elapsed(), lab.server.kind));
     assert_eq!(results.imperfect().collect::<Vec<_>>().len(), 0, "{:#?}", results.workers);
 }

@@ -1,4 +1,4 @@
-//! Machines that die, hang, break or never come up, and their replacement: on processes, through the local cloud.
+//! Tests the replacement of machines that die, hang, break or never start, using real processes and the local cloud.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,22 +18,23 @@ use mtxfleet_wire::{Ill, InstanceId, Liveness, NodeId, NodeRecord, NodeState, Ro
 
 const ROLE: Role = Role::Distribution;
 
-/// The orchestrator, and one for each fate; a stall, and streams that deliver nothing, come over the same.
+/// One node for the orchestrator and one for each kind of failure. The brief stall and the stalled streams share a
+/// node.
 const NODES: u32 = 5;
 
-/// Verdicts, a launch, and a machine that has other things to do.
+/// Covers failure detection and a launch on a busy machine.
 const WITHIN: Duration = Duration::from_secs(120);
 
-/// An instance whose agent has not spoken by then never will. Those of the test speak after three.
+/// An instance whose agent has not joined by then is replaced. Healthy instances in this test join after about 3 s.
 const BOOT_DEADLINE: Duration = Duration::from_secs(15);
 
-/// As long as a node may stall.
+/// A stall of this length must not make a node count as dead.
 const STALL: Duration = Duration::from_secs(1);
 
-/// Frames that every worker gets after a crash.
+/// Frames that every worker must receive after a crash.
 const AT_REST: usize = 50;
 
-/// A command that helps nothing, and little patience.
+/// A restart command that does nothing, and short timeouts.
 const LITTLE_PATIENCE: &str = "restart_command = [\"true\"]\nrestart_back_off = \"200ms\"\ndisk_patience = \"1s\"\n";
 
 fn settings() -> CloudSettings {
@@ -53,9 +54,9 @@ async fn instances(lab: &Lab) -> Result<BTreeSet<InstanceId>> {
     Ok(lab.cloud()?.group().await?.present().map(|instance| instance.id.clone()).collect())
 }
 
-/// What the first ingestion node's agent sees.
+/// Returns a node's liveness as the first ingestion node sees it.
 async fn liveness(lab: &Lab, node: &NodeId) -> Result<Liveness> {
-    let members = lab.of_role(Role::Ingestion).next().context("one")?.agent.fleet().await?.members;
+    let members = lab.of_role(Role::Ingestion).next().context("there is none")?.agent.fleet().await?.members;
     let member = members.into_iter().find(|member| member.node == *node);
     Ok(member.with_context(|| format!("{node} is forgotten"))?.liveness)
 }
@@ -70,7 +71,7 @@ async fn wait_liveness(lab: &Lab, node: &NodeId, wanted: Liveness) -> Result<()>
 }
 
 async fn state_in_registry(lab: &Lab, node: &NodeId) -> Result<NodeState> {
-    let mut connection = lab.redis.as_ref().context("it has one")?.connect().await?;
+    let mut connection = lab.redis.as_ref().context("it is not configured")?.connect().await?;
     let key = format!("mtxfleet:{{{CLUSTER}}}:nodes");
     let record: String = redis::cmd("HGET").arg(key).arg(node.as_str()).query_async(&mut connection).await?;
     Ok(serde_json::from_str::<NodeRecord>(&record)?.state)
@@ -85,7 +86,8 @@ async fn wait_gone(lab: &Lab, instance: &InstanceId) -> Result<()> {
     .await
 }
 
-/// The node is dead to all, `offline` in the registry, out of its balancer, and its instance is gone.
+/// Waits until the node is seen as dead, is `offline` in the registry, is out of its balancer, and its instance is
+/// gone.
 async fn wait_dead_and_replaced(lab: &Lab, node: &CloudNode) -> Result<Duration> {
     let began = Instant::now();
     let slot = lab.cloud()?.slot_of(node)?;
@@ -103,13 +105,13 @@ async fn wait_dead_and_replaced(lab: &Lab, node: &CloudNode) -> Result<Duration>
     Ok(dead)
 }
 
-/// The node says that it is idle because of this, and is replaced for it.
+/// Waits until the node reports this fault and is replaced because of it.
 async fn wait_broken_and_replaced(lab: &Lab, node: &CloudNode, ill: Ill) -> Result<Duration> {
     let began = Instant::now();
-    wait_for(format!("{} to say {ill:?}", node.id), WITHIN, async || -> Result<()> {
-        let members = lab.of_role(Role::Ingestion).next().context("one")?.agent.fleet().await?.members;
+    wait_for(format!("{} to report {ill:?}", node.id), WITHIN, async || -> Result<()> {
+        let members = lab.of_role(Role::Ingestion).next().context("there is none")?.agent.fleet().await?.members;
         let member = members.into_iter().find(|member| member.node == node.id);
-        let load = member.and_then(|member| member.load).context("it says nothing")?;
+        let load = member.and_then(|member| member.load).context("the node reported no load")?;
         let ills = load.health.as_ref().map(|health| health.ills.clone()).unwrap_or_default();
         ensure!(ills.contains(&ill) && load.is_broken(), "{ills:?}");
         Ok(())
@@ -121,28 +123,28 @@ async fn wait_broken_and_replaced(lab: &Lab, node: &CloudNode, ill: Ill) -> Resu
     Ok(began.elapsed())
 }
 
-/// Twice for a second each, while all else goes on.
+/// Suspends the node twice for one second, and checks that it is not declared dead.
 async fn stall(lab: &Lab, node: &CloudNode) -> Result<()> {
     for _ in 0..2 {
         lab.cloud()?.signal_node(&node.id, libc::SIGSTOP)?;
         tokio::time::sleep(STALL).await;
         let seen = liveness(lab, &node.id).await?;
         lab.cloud()?.signal_node(&node.id, libc::SIGCONT)?;
-        ensure!(seen != Liveness::Dead, "after a second");
+        ensure!(seen != Liveness::Dead, "the node was declared dead after one second");
         wait_liveness(lab, &node.id, Liveness::Alive).await?;
     }
     Ok(())
 }
 
-/// An agent that is stopped for an upgrade costs nobody a picture.
+/// Stopping only the agent, as an upgrade does, must not interrupt any viewer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_machine_whose_agent_alone_dies_serves_on_and_is_replaced_only_when_that_lasts() {
     let _turn = lab::turn().await;
     let node = Settings { plain_readers_are_viewers: true, ..Settings::default() };
     let settings = CloudSettings { min: 3, max: 5, ..settings() };
     let builder = Lab::builder().cameras([CameraKind::H264]).settings(node).cloud(settings);
-    let lab = builder.start().await.expect("a fleet");
-    let cloud = lab.cloud().expect("it has one");
+    let lab = builder.start().await.expect("the fleet starts");
+    let cloud = lab.cloud().expect("it is configured");
     let nodes = lab.wait_cloud_nodes(3, WITHIN).await.expect("all serve");
     let leader = wait_for("a leader", WITHIN, async || lab.cloud_leader().await).await.expect("elected");
     let alone = nodes.into_iter().find(|node| node.id != leader.id).expect("three");
@@ -152,26 +154,26 @@ async fn a_machine_whose_agent_alone_dies_serves_on_and_is_replaced_only_when_th
 
     let killed = Instant::now();
     cloud.kill(&alone.id, "agent").expect("it runs");
-    wait_liveness(&lab, &alone.id, Liveness::Dead).await.expect("gossip has it for dead");
+    wait_liveness(&lab, &alone.id, Liveness::Dead).await.expect("gossip declares it dead");
     let why = format!("{} is not replaced yet: its agent alone is away, and its server answers", alone.id);
-    wait_reason(&lab, ROLE, &why, WITHIN).await.expect("said");
+    wait_reason(&lab, ROLE, &why, WITHIN).await.expect("it is reported");
     assert!(instances(&lab).await.expect("listed").contains(&alone.instance) && reader.receives(), "it serves on");
     wait_gone(&lab, &alone.instance).await.expect("replaced");
     assert!(killed.elapsed() >= BOOT_DEADLINE, "after {:?}", killed.elapsed());
-    lab.wait_cloud_nodes(3, WITHIN).await.expect("whole again");
+    lab.wait_cloud_nodes(3, WITHIN).await.expect("the fleet recovers");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn machines_that_die_break_or_never_speak_are_each_replaced_by_one_and_a_stall_by_none() {
-    // Up to nine nodes, and machines that are impatient: whoever is starved would be taken for broken.
+    // Run alone. With up to nine nodes and short timeouts, a node starved of CPU would be treated as broken.
     let _turn = lab::turn_alone().await;
     let settings = settings();
     let has_disk = settings.small_disk;
     let node =
         Settings { plain_readers_are_viewers: true, mediamtx: LITTLE_PATIENCE.to_owned(), ..Settings::default() };
     let builder = Lab::builder().cameras([CameraKind::H264WithBFrames, CameraKind::H264]).settings(node);
-    let lab = builder.cloud(settings).start().await.expect("a fleet");
-    let cloud = lab.cloud().expect("it has one");
+    let lab = builder.cloud(settings).start().await.expect("the fleet starts");
+    let cloud = lab.cloud().expect("it is configured");
     let audience = Audience::gather(&lab, PerCamera { workers: 1, controls: 0, viewers: 0 }).await.expect("workers");
     let nodes = lab.wait_cloud_nodes(NODES as usize, WITHIN).await.expect("all serve");
     let leader = wait_for("a leader", WITHIN, async || lab.cloud_leader().await).await.expect("elected");
@@ -179,33 +181,34 @@ async fn machines_that_die_break_or_never_speak_are_each_replaced_by_one_and_a_s
     let busy = |node: &CloudNode| legs.iter().find(|(id, _)| *id == node.id).map_or(0, |(_, legs)| *legs);
     let mut others: Vec<CloudNode> = nodes.into_iter().filter(|node| node.id != leader.id).collect();
     others.sort_by_key(busy);
-    let [stalls, fills, breaks, dies] = <[CloudNode; 4]>::try_from(others).expect("four beside the leader");
+    let [stalls, fills, breaks, dies] = <[CloudNode; 4]>::try_from(others).expect("four nodes besides the leader");
     let born = instances(&lab).await.expect("listed");
     let mut replaced = 0;
 
-    // Two break while their agents go on: what should start a server again helps nothing. Meanwhile another stalls.
+    // Two nodes break while their agents keep running, and the restart command does not help. A third node stalls
+    // briefly.
     cloud.kill(&breaks.id, "server").expect("it runs");
     if has_disk {
         cloud.fill_disk(&fills.id).expect("filled");
     } else {
         notes::skipped("a node whose disk is full, on processes", "this process may not mount");
     }
-    stall(&lab, &stalls).await.expect("it goes on");
-    assert_eq!(instances(&lab).await.expect("listed"), born, "a stall ends nobody");
+    stall(&lab, &stalls).await.expect("the step completes");
+    assert_eq!(instances(&lab).await.expect("listed"), born, "a stall must not terminate any instance");
 
-    // One dies, with its workers. The first that is launched in anybody's place never speaks.
-    cloud.launch_mute().expect("told");
+    // The busiest node dies. The first replacement that is launched never starts its agent.
+    cloud.launch_mute().expect("the simulated cloud accepts the faults");
     cloud.signal_node(&dies.id, libc::SIGKILL).expect("it runs");
     let still = lab.server.kind == ServerKind::StandIn;
     let reader = ReconnectingReader::start(&format!("rtsp://{}/cam1", stalls.rtsp));
     if still {
         let receives = async || if reader.receives() { Ok(()) } else { Err("nothing") };
-        wait_for("frames where they will stand still", WITHIN, receives).await.expect("frames");
+        wait_for("frames on the node whose streams will stall", WITHIN, receives).await.expect("frames");
         cloud.still(&stalls.id).expect("it runs");
     } else {
-        notes::skipped("streams that deliver nothing, on processes", "MediaMTX cannot be told to; the stand-in can");
+        notes::skipped("streams that deliver nothing, on processes", "only the mock server can simulate this");
     }
-    // All by this orchestrator: what it decided goes with it.
+    // Wait for all of these before killing the orchestrator, because its decisions are lost with it.
     let (dead, broken, full, stood_still) = tokio::join!(
         wait_dead_and_replaced(&lab, &dies),
         wait_broken_and_replaced(&lab, &breaks, Ill::Server),
@@ -215,18 +218,18 @@ async fn machines_that_die_break_or_never_speak_are_each_replaced_by_one_and_a_s
     stood_still.expect("replaced");
     let (dead, broken, full) = (dead.expect("replaced"), broken.expect("replaced"), full.expect("replaced"));
     replaced += 2 + usize::from(has_disk) + usize::from(still);
-    assert_eq!(instances(&lab).await.expect("listed").contains(&stalls.instance), !still, "a stall is no reason");
+    assert_eq!(instances(&lab).await.expect("listed").contains(&stalls.instance), !still, "a brief stall is not a reason for replacement");
 
-    // The orchestrator dies: its successor replaces it, and the one that never spoke.
+    // Kill the orchestrator. Its successor replaces it, and also the instance whose agent never started.
     cloud.signal_node(&leader.id, libc::SIGKILL).expect("it runs");
     wait_dead_and_replaced(&lab, &leader).await.expect("replaced by its successor");
-    let mute = wait_reason(&lab, ROLE, "is replaced: no agent speaks for it", WITHIN).await.expect("said");
+    let mute = wait_reason(&lab, ROLE, "is replaced: no agent speaks for it", WITHIN).await.expect("it is reported");
     let mute = mute.split(' ').next().and_then(|id| InstanceId::new(id).ok()).expect("it begins with the instance");
     wait_gone(&lab, &mute).await.expect("replaced");
     replaced += 2;
 
-    lab.wait_cloud_nodes(NODES as usize, WITHIN).await.expect("whole again");
-    wait_for("the size that is wanted", WITHIN, async || -> Result<()> {
+    lab.wait_cloud_nodes(NODES as usize, WITHIN).await.expect("the fleet recovers");
+    wait_for("the desired size", WITHIN, async || -> Result<()> {
         let group = cloud.group().await?;
         ensure!((group.desired, group.instances.len()) == (NODES, NODES as usize), "{group:?}");
         Ok(())
@@ -234,10 +237,10 @@ async fn machines_that_die_break_or_never_speak_are_each_replaced_by_one_and_a_s
     .await
     .expect("and no more");
     let started = cloud.said("starting").expect("a log");
-    assert_eq!(started.len(), NODES as usize + replaced, "one for each, and none beside: {started:#?}");
+    assert_eq!(started.len(), NODES as usize + replaced, "each failed instance must be replaced exactly once: {started:#?}");
 
     audience.wait_for_more(AT_REST, WITHIN).await.expect("frames at all workers");
-    let results = audience.finish().await.expect("comparable");
+    let results = audience.finish().await.expect("the frames can be compared");
     notes::ran(&format!(
         "machines replaced, on {}: dead {dead:.1?} after SIGKILL; replaced after {broken:.1?} without a server, {full:.1?} \
          with a full disk",
@@ -245,5 +248,5 @@ async fn machines_that_die_break_or_never_speak_are_each_replaced_by_one_and_a_s
     ));
     assert_eq!(results.imperfect().collect::<Vec<_>>().len(), 0, "{:#?}", results.workers);
     let counters = results.workers.iter().filter_map(|worker| worker.counters);
-    assert!(counters.map(|c| c.replayed).sum::<u64>() > 0, "no crash met a worker: {:#?}", results.workers);
+    assert!(counters.map(|c| c.replayed).sum::<u64>() > 0, "the crashes affected no worker: {:#?}", results.workers);
 }

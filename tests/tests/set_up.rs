@@ -1,5 +1,6 @@
-//! A fleet that `mtxfleet init` set up, from empty folders to a drain, with no file edited. On one machine the nodes need
-//! ports of their own, which `--set` gives them; that they find each other, their secrets and MediaMTX is left to `init`.
+//! Tests a fleet that `mtxfleet init` sets up, from empty directories to a drain, without editing any file. Because all
+//! nodes run on one machine, `--set` gives them separate ports. Discovery, secrets and the MediaMTX configuration are
+//! left to `init`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,19 +17,19 @@ use mtxfleet_tests::lab::{self, programs};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::MemberView;
 
-/// Frames of a worker between two events: more than a GOP.
+/// The number of frames that a worker must receive between two events. It is more than one GOP.
 const AT_REST: usize = 60;
 
 pub struct Fleet {
     program: PathBuf,
     folder: PathBuf,
     nodes: Vec<Node>,
-    /// What `init` showed for a camera and a viewer, as `name:password`.
+    /// The credentials that `init` printed for a camera and for a viewer, as `name:password`.
     logins: Vec<String>,
 }
 
 struct Node {
-    /// Its files.
+    /// The directory with the node's files.
     folder: PathBuf,
     rtsp: String,
     http: String,
@@ -37,12 +38,12 @@ struct Node {
 }
 
 impl Fleet {
-    /// One ingestion node and two distribution nodes, each in a folder of its own in `folder`.
+    /// Sets up one ingestion node and two distribution nodes, each in its own subdirectory of `dir`.
     pub async fn set_up(program: &Path, server: &ServerBinary, folder: &Path) -> Result<Self> {
         let (nodes, logins) = Default::default();
         let mut fleet = Self { program: program.to_owned(), folder: folder.to_owned(), nodes, logins };
         for (name, role) in [("ingest-1", "ingestion"), ("dist-1", "distribution"), ("dist-2", "distribution")] {
-            let node = fleet.add(name, role, server).with_context(|| format!("{name} is not set up"))?;
+            let node = fleet.add(name, role, server).with_context(|| format!("cannot set up {name}"))?;
             fleet.nodes.push(node);
         }
         fleet.wait_in_service().await?;
@@ -58,7 +59,7 @@ impl Fleet {
         .await
     }
 
-    /// Changes the files of one node after the other, and starts its agent again, as an operator does it.
+    /// Changes each node's files and restarts its agent, one node at a time, as an operator would.
     pub async fn change(&mut self, change: impl Fn(&Path) -> Result<()>) -> Result<()> {
         for number in 0..self.nodes.len() {
             let node = &mut self.nodes[number];
@@ -71,7 +72,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// What each node's MediaMTX is told by its file, the ingestion node's first.
+    /// Returns each node's `mediamtx.yml`, starting with the ingestion node's.
     pub fn server_files(&self) -> Result<Vec<String>> {
         self.nodes.iter().map(|node| Ok(std::fs::read_to_string(node.folder.join("mediamtx.yml"))?)).collect()
     }
@@ -88,7 +89,7 @@ impl Fleet {
             format!("mediamtx.rtsp={rtsp}"),
             format!("http.listen={http}"),
             "cluster.min_distribution=1".to_owned(),
-            // By itself it serves whoever reaches this machine.
+            // By default, MediaMTX would listen on all interfaces.
             format!("mediamtx.rtsp_listen={rtsp}"),
             "mediamtx.own_settings=own.yml".to_owned(),
             format!("mediamtx.program={}", server.path.display()),
@@ -127,14 +128,14 @@ impl Fleet {
         })
     }
 
-    /// As somebody who names the agent and its token.
+    /// Runs a command with an explicit agent URL and token file.
     pub fn run(&self, args: &[&str]) -> Result<String> {
         let token = self.folder.join("ingest-1/http.token").display().to_string();
         let mut command = Command::new(&self.program);
         output(command.args(args).args(["--agent", &self.nodes[0].http, "--token-file", &token]))
     }
 
-    /// What a worker of this fleet names.
+    /// Returns the configuration for a worker of this fleet.
     pub fn worker(&self, stream: &str, worker: &str) -> StreamConfig {
         let agents = self.nodes.iter().map(|node| node.http.clone()).collect();
         let url = format!("rtsp://{}@{}", self.logins[1], self.nodes[1].rtsp);
@@ -146,16 +147,16 @@ impl Fleet {
         Camera::start("cam1", CameraKind::H264, &to, &self.folder)
     }
 
-    /// A camera that publishes, and a worker that reads it at `dist-1`.
+    /// Starts a publishing camera and a worker that reads it from `dist-1`.
     pub async fn at_work(&self) -> Result<(Camera, Worker)> {
         let camera = self.camera()?;
-        wait_for("the camera to be seen", PATIENCE, async || -> Result<()> {
+        wait_for("the camera to be listed", PATIENCE, async || -> Result<()> {
             let shown = self.run(&["streams"])?;
             ensure!(shown.contains("cam1"), "{shown}");
             Ok(())
         })
         .await?;
-        // MediaMTX of a node that has just joined knows the fleet's users a moment later.
+        // On a node that has just joined, MediaMTX learns the fleet's users a moment later.
         let worker =
             wait_for("the worker", PATIENCE, async || Worker::open(self.worker("cam1", "worker-1")).await).await?;
         reads(&worker).await?;
@@ -169,7 +170,7 @@ pub async fn reads(worker: &Worker) -> Result<()> {
     wait_for(format!("{wanted} frames"), PATIENCE, seen).await
 }
 
-/// Until now.
+/// Stops the worker and checks that it reported no discontinuity and no error.
 pub async fn has_lost_nothing(worker: Worker) -> Result<()> {
     let seen = worker.stop().await;
     ensure!(seen.discontinuities.is_empty() && seen.failed.is_none(), "{:?} {:?}", seen.discontinuities, seen.failed);
@@ -189,7 +190,7 @@ fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8(done.stdout)?)
 }
 
-/// As an operator does it, while cameras publish and workers read.
+/// Changes the retention of recordings as an operator would, while cameras publish and workers read.
 async fn keep_an_archive(node: &Path) -> Result<()> {
     std::fs::write(node.join("own.yml"), "pathDefaults:\n  recordDeleteAfter: 30d\n")?;
     wait_for("the agent to write MediaMTX's file", PATIENCE, async || -> Result<()> {
@@ -200,14 +201,15 @@ async fn keep_an_archive(node: &Path) -> Result<()> {
     .await
 }
 
-/// A setting for which MediaMTX closes connections: it waits until the worker of `dist-1` was led away for it.
+/// Adds a setting that makes MediaMTX close its connections. The agent must defer it until `mtxfleet apply` has moved
+/// the worker away from `dist-1`.
 async fn add_a_hook(fleet: &Fleet) -> Result<()> {
     let Node { folder, http, .. } = &fleet.nodes[1];
     std::fs::write(folder.join("own.yml"), "pathDefaults:\n  runOnReady: \"true\"\n")?;
-    wait_for("the hook to wait", PATIENCE, async || -> Result<()> {
+    wait_for("the new setting to be pending", PATIENCE, async || -> Result<()> {
         let node: MemberView = client().get(format!("{http}/v1/node")).send().await?.json().await?;
-        let waiting = node.load.context("it says nothing yet")?.waiting_settings;
-        ensure!(waiting > 0, "no settings wait");
+        let waiting = node.load.context("the node has not reported its load yet")?.waiting_settings;
+        ensure!(waiting > 0, "no settings are pending");
         Ok(())
     })
     .await?;
@@ -218,7 +220,7 @@ async fn add_a_hook(fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// The program's main job, wherever it came from.
+/// Checks that the given `mtxfleet` binary, however it was built, can set up a fleet and drain a node without loss.
 pub async fn drains_without_loss(program: &Path, server: &ServerBinary) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let fleet = Fleet::set_up(program, server, folder.path()).await?;
@@ -236,7 +238,7 @@ pub async fn drains_without_loss(program: &Path, server: &ServerBinary) -> Resul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_init_writes_is_a_fleet_that_drains_without_loss() {
     let _turn = lab::turn().await;
-    let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("one of them");
+    let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("MediaMTX or the mock server is available");
     let program = programs::of_workspace("mtxfleet").expect("built");
     drains_without_loss(&program, &server).await.expect("it drains");
 }

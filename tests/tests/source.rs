@@ -1,4 +1,5 @@
-//! `distribution.source = "relay"`: streams change owners, and nobody who watches at a relaying node notices.
+//! Tests `distribution.source = "relay"`. When a stream moves to another owner, viewers on a relaying node must not
+//! notice.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ use mtxfleet_wire::{CameraEnd, DrainOutcome, NodeId};
 
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
-/// Frames before and after.
+/// The number of frames that a reader must receive before and after each event.
 const AT_REST: usize = 50;
 
 const CAMERAS: [&str; 2] = ["cam1", "cam2"];
@@ -35,7 +36,7 @@ async fn an_ingestion_drain_is_unseen_at_a_relaying_node_on_mediamtx() {
     match found.expect("MEDIAMTX_BIN works, when it is set") {
         Ok(server) => an_ingestion_drain_is_unseen(server, true).await,
         Err(reasons) => {
-            notes::skipped("viewers (RTSP, HLS, WebRTC) at a relaying node on MediaMTX itself", &reasons.join("; "));
+            notes::skipped("viewers (RTSP, HLS, WebRTC) on a relaying node with the real MediaMTX", &reasons.join("; "));
         }
     }
 }
@@ -45,28 +46,28 @@ async fn an_ingestion_drain_is_unseen_at_a_relaying_node_on_the_stand_in() {
     an_ingestion_drain_is_unseen(server_binary::find_stand_in().expect("built"), false).await;
 }
 
-/// `dist-1` relays, `dist-2` redirects.
+/// In this test `dist-1` relays, and `dist-2` redirects and serves as the control.
 async fn an_ingestion_drain_is_unseen(server: ServerBinary, web: bool) {
     let _turn = lab::turn().await;
     let settings = Settings { relaying: vec!["dist-1"], ..Settings::demo() };
     let kinds = [CameraKind::H264, CameraKind::H264WithAudio];
     let builder = Lab::builder().ingestion(2).distribution(2).pulled(kinds).settings(settings).server(server);
     let builder = if web { builder.web() } else { builder };
-    let mut lab = builder.start().await.expect("a fleet");
+    let mut lab = builder.start().await.expect("the fleet starts");
     let (old, new) = (id("ingest-1"), id("ingest-2"));
     for camera in CAMERAS {
-        lab.pull(&old, camera).await.expect("taken");
+        lab.pull(&old, camera).await.expect("the request is accepted");
     }
     let mut truths = Vec::new();
     for camera in CAMERAS {
-        lab.wait_owned(camera, &old, PATIENCE).await.expect("it flows");
-        truths.push(lab.record_camera(camera).await.expect("it waits to be pulled"));
+        lab.wait_owned(camera, &old, PATIENCE).await.expect("the stream is flowing");
+        truths.push(lab.record_camera(camera).await.expect("the camera accepts readers"));
     }
     wait_for("the cameras' frames", PATIENCE, async || {
-        if truths.iter().all(ReconnectingReader::receives) { Ok(()) } else { Err("not of all") }
+        if truths.iter().all(ReconnectingReader::receives) { Ok(()) } else { Err("some cameras have sent no frames") }
     })
     .await
-    .expect("they send");
+    .expect("the cameras send frames");
     let on = lab.server.kind.to_string();
     let plain = CAMERAS.map(|camera| PlainReader::start(&url(&lab, "dist-1", camera)));
     let packets = PacketReader::start_packets(&url(&lab, "dist-1", "cam2"));
@@ -81,12 +82,12 @@ async fn an_ingestion_drain_is_unseen(server: ServerBinary, web: bool) {
     if let Some(watching) = &watching {
         watching.goes_on().await.expect("HLS and WebRTC play");
     }
-    let before = all_sessions(&lab).await.expect("answered");
+    let before = all_sessions(&lab).await.expect("the request succeeds");
 
-    let agent = &lab.node(&old).expect("there").agent;
-    let view = drain::order(agent, "test").await.expect("taken");
+    let agent = &lab.node(&old).expect("it exists").agent;
+    let view = drain::order(agent, "test").await.expect("the request is accepted");
     for camera in CAMERAS {
-        lab.pull(&new, camera).await.expect("taken");
+        lab.pull(&new, camera).await.expect("the request is accepted");
     }
     let record = drain::follow(agent, &view.drain, DRAIN_WITHIN, |_| {}).await.expect("it ends");
     assert_eq!(record.outcome, DrainOutcome::Completed, "{record:#?}");
@@ -97,80 +98,81 @@ async fn an_ingestion_drain_is_unseen(server: ServerBinary, web: bool) {
         assert!(reader.wait_for(more, PATIENCE).await, "{:?}\n{}", reader.ended(), log(&lab, "dist-1"));
     }
     if let Some(watching) = &watching {
-        watching.goes_on().await.expect("HLS and WebRTC play on");
+        watching.goes_on().await.expect("HLS and WebRTC keep playing");
     }
-    assert_eq!(ids(&all_sessions(&lab).await.expect("answered")), ids(&before), "the same sessions as before");
-    assert!(control.times_cut_off() > 0, "the redirecting node's reader was not cut, so this proves nothing");
-    let (proven, unproven, lost) = relayed(&lab).await.expect("answered");
+    assert_eq!(ids(&all_sessions(&lab).await.expect("the request succeeds")), ids(&before), "the same sessions as before");
+    assert!(control.times_cut_off() > 0, "the reader on the redirecting node was not disconnected, so the test proves nothing");
+    let (proven, unproven, lost) = relayed(&lab).await.expect("the request succeeds");
     assert!(proven >= CAMERAS.len() as u64 && (unproven, lost) == (0, 0), "{proven} {unproven} {lost}");
 
     assert_continuous(&packets.stop().await);
     let seconds: f64 = record.phases.iter().map(|phase| phase.seconds).sum();
     for ((camera, reader), truth) in CAMERAS.iter().zip(plain).zip(truths) {
         let ended = Instant::now();
-        assert_eq!(reader.ended(), None, "it was cut off");
+        assert_eq!(reader.ended(), None, "the reader was disconnected");
         let frames: Vec<Arrival> = reader.stop().await.into_iter().map(Arrival::from).collect();
-        assert!(truth.receives(), "the camera goes on");
-        let found = compare(&truth.stop_when_level([&frames]).await.arrivals, &frames, ended).expect("comparable");
+        assert!(truth.receives(), "the camera must still be sending");
+        let found = compare(&truth.stop_when_level([&frames]).await.arrivals, &frames, ended).expect("the frames can be compared");
         assert!(found.is_perfect(), "{camera}: {found:#?}\n{}", log(&lab, "dist-1"));
         let (sent, received, pause) = (found.sent, found.received, found.longest_pause_ms);
         notes::ran(&format!(
-            "a plain reader of {camera} at a relaying node, ingestion drain of {seconds:.1} s, {on}: {sent} sent, \
-             {received} received, 0 lost, longest pause {pause} ms; with redirect it is cut"
+            "a plain reader of {camera} on a relaying node, ingestion drain of {seconds:.1} s, {on}: {sent} \
+             sent, {received} received, 0 lost, longest pause {pause} ms; a redirected reader is \
+             disconnected"
         ));
     }
     an_owner_dies(&mut lab, watching.as_ref()).await;
     the_agent_is_killed(&mut lab).await;
 }
 
-/// The one that was drained comes back, with its cameras, and dies.
+/// Returns the drained node to service, waits until it owns its cameras again, and then kills its MediaMTX.
 async fn an_owner_dies(lab: &mut Lab, watching: Option<&Watching>) {
     let old = id("ingest-1");
-    lab.node(&old).expect("there").agent.undrain().await.expect("answered").expect("it comes back");
+    lab.node(&old).expect("there").agent.undrain().await.expect("answered").expect("the node returns to service");
     lab.wait_in_service(&old, PATIENCE).await.expect("in service");
     let reader = PlainReader::start(&url(lab, "dist-1", "cam1"));
     assert!(reader.wait_for(AT_REST, PATIENCE).await, "{:?}", reader.ended());
-    let api = lab.node(&old).expect("there").server.at.api;
-    wait_for("the relay to be at the owner of before", PATIENCE, async || -> Result<()> {
+    let api = lab.node(&old).expect("it exists").server.at.api;
+    wait_for("the relay to return to the previous owner", PATIENCE, async || -> Result<()> {
         for camera in CAMERAS.iter().take(if watching.is_some() { 2 } else { 1 }) {
-            ensure!(!sessions(api, "rtspsessions", camera).await?.is_empty(), "not with {camera}");
+            ensure!(!sessions(api, "rtspsessions", camera).await?.is_empty(), "the relay is not reading {camera} from the owner");
         }
         Ok(())
     })
     .await
-    .expect("outside a drain too");
-    let before = all_sessions(lab).await.expect("answered");
-    lab.node_mut(&old).expect("there").server.process.kill();
+    .expect("the relay also switches outside a drain");
+    let before = all_sessions(lab).await.expect("the request succeeds");
+    lab.node_mut(&old).expect("it exists").server.process.kill();
     let more = reader.frames().len() + AT_REST;
     assert!(reader.wait_for(more, PATIENCE).await, "{:?}\n{}", reader.ended(), log(lab, "dist-1"));
     if let Some(watching) = watching {
-        watching.goes_on().await.expect("HLS and WebRTC play on");
+        watching.goes_on().await.expect("HLS and WebRTC keep playing");
     }
-    assert_eq!(ids(&all_sessions(lab).await.expect("answered")), ids(&before), "the same sessions as before");
+    assert_eq!(ids(&all_sessions(lab).await.expect("the request succeeds")), ids(&before), "the same sessions as before");
     let frames = reader.stop().await;
     let pause = frames.windows(2).map(|pair| pair[1].at - pair[0].at).max().unwrap_or_default();
     notes::ran(&format!(
-        "an owner killed, seen at a relaying node: nobody cut, {} ms without a frame",
+        "an owner killed, as seen on a relaying node: no viewer disconnected, {} ms without a frame",
         pause.as_millis()
     ));
 }
 
-/// Its MediaMTX loses the source, and asks again for the reader that comes back.
+/// Kills the relaying agent. Its MediaMTX loses the source, and requests it again when the reader reconnects.
 async fn the_agent_is_killed(lab: &mut Lab) {
     let reader = ReconnectingReader::start(&url(lab, "dist-1", "cam1"));
     let receives = async || if reader.receives() { Ok(()) } else { Err("nothing") };
     wait_for("a reader", PATIENCE, &receives).await.expect("read");
-    let node = lab.node_mut(&id("dist-1")).expect("there");
+    let node = lab.node_mut(&id("dist-1")).expect("it exists");
     node.agent.process.kill();
-    wait_for("the cut", PATIENCE, async || if reader.times_cut_off() > 0 { Ok(()) } else { Err("none") })
+    wait_for("the reader to be disconnected", PATIENCE, async || if reader.times_cut_off() > 0 { Ok(()) } else { Err("none") })
         .await
-        .expect("cut");
-    node.restart_agent().await.expect("it comes up");
-    wait_for("the reader to be back", PATIENCE, &receives).await.expect("read");
+        .expect("the reader is disconnected");
+    node.restart_agent().await.expect("it starts");
+    wait_for("the reader to reconnect", PATIENCE, &receives).await.expect("read");
     reader.stop().await;
 }
 
-/// At `dist-1`, in a browser and in a player of HLS.
+/// An HLS player and a browser that uses WebRTC, both watching on `dist-1`.
 #[derive(Debug)]
 struct Watching {
     server: std::net::SocketAddr,
@@ -181,21 +183,21 @@ struct Watching {
 impl Watching {
     fn start(lab: &Lab) -> Result<Self> {
         let at = lab.node(&id("dist-1"))?.server.at;
-        let web = at.web.expect("asked for");
+        let web = at.web.expect("the web ports are enabled");
         let chromium = match programs::find("chromium") {
             Ok(_) => Some(browser(web.whep, "cam1", lab.folder(), &lab.logs())?),
             Err(why) => {
-                notes::skipped("a WebRTC viewer at a relaying node", &why.to_string());
+                notes::skipped("a WebRTC viewer on a relaying node", &why.to_string());
                 None
             }
         };
         Ok(Self { server: at.api, hls: HlsViewer::start(web.hls, "cam1"), chromium })
     }
 
-    /// Three segments more, and bytes more to the browser.
+    /// Waits until the HLS player has three more segments and the browser has been sent more data.
     async fn goes_on(&self) -> Result<()> {
         let (segments, sent) = (self.hls.progress().segments, self.sent().await?);
-        wait_for("HLS and WebRTC to go on", PATIENCE, async || -> Result<()> {
+        wait_for("HLS and WebRTC to make progress", PATIENCE, async || -> Result<()> {
             let hls = self.hls.progress();
             ensure!(hls.ended.is_none() && hls.segments >= segments + 3, "{hls:?}, {segments} before");
             let now = self.sent().await?;
@@ -210,7 +212,7 @@ impl Watching {
     }
 }
 
-/// Of every protocol, at the relaying node.
+/// Returns the sessions of all protocols on the relaying node.
 async fn all_sessions(lab: &Lab) -> Result<Vec<WebSession>> {
     let at = lab.node(&id("dist-1"))?.server.at;
     let mut all = Vec::new();
@@ -228,7 +230,7 @@ fn ids(sessions: &[WebSession]) -> BTreeSet<&str> {
     sessions.iter().map(|session| session.id.as_str()).collect()
 }
 
-/// Of `dist-1`'s metrics: handovers with and without proof, and packets lost.
+/// Reads from the metrics of `dist-1` the numbers of proven handovers, unproven handovers and lost packets.
 async fn relayed(lab: &Lab) -> Result<(u64, u64, u64)> {
     let url = format!("http://{}/metrics", lab.node(&id("dist-1"))?.agent.http);
     let text = client().get(url).send().await?.error_for_status()?.text().await?;
@@ -245,26 +247,26 @@ async fn relayed(lab: &Lab) -> Result<(u64, u64, u64)> {
     ))
 }
 
-/// What the server sends on each track: one source, no number left out or repeated.
+/// Asserts that each track has a single SSRC, and that no sequence number is skipped or repeated.
 fn assert_continuous(packets: &[SeenPacket]) {
     let tracks: BTreeSet<usize> = packets.iter().map(|packet| packet.track).collect();
-    assert_eq!(tracks.len(), 2, "a picture and sound");
+    assert_eq!(tracks.len(), 2, "a video track and an audio track");
     for track in tracks {
         let of_track: Vec<&SeenPacket> = packets.iter().filter(|packet| packet.track == track).collect();
         for pair in of_track.windows(2) {
             assert_eq!(pair[1].ssrc, pair[0].ssrc);
             assert_eq!(pair[1].sequence, pair[0].sequence.wrapping_add(1));
             let step = pair[1].rtp_timestamp.wrapping_sub(pair[0].rtp_timestamp).cast_signed();
-            // Of 25 pictures a second 3600 ticks, of AAC 1024; its packets hold several frames.
+            // A video frame at 25 fps lasts 3600 ticks. An AAC frame lasts 1024 ticks, and one packet holds several.
             assert!((0..=4 * 3_600).contains(&step), "{pair:?}");
         }
     }
 }
 
 fn url(lab: &Lab, node: &str, stream: &str) -> String {
-    format!("rtsp://{}/{stream}", lab.node(&id(node)).expect("there").server.at.rtsp)
+    format!("rtsp://{}/{stream}", lab.node(&id(node)).expect("it exists").server.at.rtsp)
 }
 
 fn log(lab: &Lab, node: &str) -> String {
-    lab.node(&id(node)).expect("there").agent.process.log_tail()
+    lab.node(&id(node)).expect("it exists").agent.process.log_tail()
 }

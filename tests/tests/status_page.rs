@@ -1,4 +1,4 @@
-//! The status page in a browser: what an operator sees of a fleet in which something happens.
+//! Tests the status page in a browser, checking what an operator sees during a drain and a failure.
 
 mod everybody;
 mod while_open;
@@ -19,7 +19,7 @@ use mtxfleet_wire::{DrainOrder, NodeId, OrchestratorView, Phase, Role};
 const DESKTOP: Screen = Screen { width: 1280, height: 900, is_phone: false, is_dark: false };
 const PHONE: Screen = Screen { width: 360, height: 740, is_phone: true, is_dark: false };
 
-/// What nobody should be able to put into the page.
+/// HTML that the page must show as text instead of interpreting it.
 const HOSTILE: &str = "<img src=x onerror=alert(1)>";
 
 fn settings() -> Settings {
@@ -30,11 +30,12 @@ fn settings() -> Settings {
     }
 }
 
-/// A fleet whose orchestrator is paused, where one node drains and waits for a viewer, and the server of another hangs.
+/// A fleet whose orchestrator is paused, in which one draining node waits for a viewer and another node's MediaMTX
+/// hangs.
 struct Scene {
     _readers: (Worker, ReconnectingReader),
     lab: Lab,
-    /// Whose page is looked at.
+    /// The agent whose status page the test opens.
     at: Api,
     drained: NodeId,
     ill: NodeId,
@@ -48,7 +49,7 @@ impl Scene {
         let mut lab = builder.start().await?;
         let at = lab.nodes[0].agent.api.clone();
 
-        // Somebody orchestrates and decides; a pause has a reason that would be a picture if it were taken for HTML.
+        // Pause the orchestrator, with a reason that would become an image if the page treated it as HTML.
         at.pause(Role::Distribution, HOSTILE).await?;
         wait_for("decisions of an orchestrator", PATIENCE, async || -> Result<()> {
             let view = at.orchestrator(Role::Distribution).await?;
@@ -62,7 +63,7 @@ impl Scene {
         let draining = lab.of_role(Role::Distribution).next().context("no node")?;
         let viewer = ReconnectingReader::start(&format!("rtsp://{}/cam1", draining.server.at.rtsp));
         wait_for("a viewer", PATIENCE, async || {
-            ensure!(viewer.receives(), "it gets nothing");
+            ensure!(viewer.receives(), "the viewer receives no frames");
             let load = draining.agent.member().await?.load.context("no load")?;
             ensure!(load.viewers == Some(1), "{load:?}");
             Ok(())
@@ -72,9 +73,9 @@ impl Scene {
         let mut waits = Vec::new();
         wait_for("a drain that waits for its viewer", PATIENCE, async || -> Result<()> {
             let members = at.fleet().await?.members;
-            let report = members.into_iter().find_map(|member| member.drain).context("nobody drains")?;
+            let report = members.into_iter().find_map(|member| member.drain).context("no node is draining")?;
             ensure!(report.phase == Phase::ViewerDraining, "{report:?}");
-            // Until MediaMTX was looked at in this phase, it waits for that.
+            // Until the agent has polled MediaMTX in this phase, the drain reports that it is waiting for the poll.
             ensure!(report.waiting_for.first().is_some_and(|why| why.contains("viewer")), "{report:?}");
             waits = report.waiting_for;
             Ok(())
@@ -82,11 +83,11 @@ impl Scene {
         .await?;
         let drained = draining.id.clone();
 
-        // One that feeds nobody: the viewer of the drain goes on.
+        // Freeze a server that supplies no other node, so that the viewer on the draining node keeps playing.
         let hangs = lab.nodes.last_mut().context("no node")?;
         hangs.server.process.freeze();
         let ill = hangs.id.clone();
-        wait_for("a server that hangs to be told of", PATIENCE, async || -> Result<()> {
+        wait_for("the hung server to be reported", PATIENCE, async || -> Result<()> {
             let health = at.health().await?;
             ensure!(health.problems.iter().any(|problem| problem.problem == "mediamtx_away"), "{health:?}");
             Ok(())
@@ -96,28 +97,29 @@ impl Scene {
     }
 }
 
-/// An operator's browser with the page of this agent.
+/// Opens this agent's status page in a new browser.
 async fn browser(lab: &Lab, at: &Api, screen: Screen) -> Result<Browser> {
     let browser = Browser::open("operator", "about:blank", lab.folder(), &lab.logs()).await?;
     open_on(&browser, at, screen).await?;
     Ok(browser)
 }
 
-/// Opens the page anew, and waits until it has drawn all that it shows: the agent reads of workers once somebody looks.
+/// Reloads the page and waits until it is fully rendered. The workers appear last, because the agent only reads their
+/// statistics while the page is open.
 async fn open_on(browser: &Browser, at: &Api, screen: Screen) -> Result<()> {
     browser.show_on(screen).await?;
     browser.go(&at.url).await?;
-    wait_for("the page to be drawn", PATIENCE, async || -> Result<()> {
+    wait_for("the page to be rendered", PATIENCE, async || -> Result<()> {
         let is_drawn = browser.run("return !document.getElementById('workers').hidden;").await?;
-        ensure!(is_drawn == true, "it shows no workers");
+        ensure!(is_drawn == true, "the page shows no workers");
         Ok(())
     })
     .await
 }
 
-/// Waits until the command line shows the worker, whose figures come by Redis, and the stream that it reads.
+/// Waits until the command line lists the worker, whose statistics arrive through Redis, and the stream that it reads.
 async fn wait_listed(lab: &Lab, at: &Api) -> Result<()> {
-    wait_for("a worker's figures", PATIENCE, async || -> Result<()> {
+    wait_for("the worker's statistics", PATIENCE, async || -> Result<()> {
         let listed = Listing::of("workers", &at.url).await?;
         let figures = listed.row("WORKER", "anpr-1")?;
         ensure!(figures["FRAMES"].parse::<u64>()? > 0 && figures["LEGS"] == "1", "{}", listed.text);
@@ -128,12 +130,12 @@ async fn wait_listed(lab: &Lab, at: &Api) -> Result<()> {
         Ok(())
     })
     .await?;
-    wait_for("the stream it reads", PATIENCE, async || -> Result<()> {
+    wait_for("the worker's stream", PATIENCE, async || -> Result<()> {
         let listed = Listing::of("streams", &at.url).await?;
         let owned = listed.row("NODE", lab.nodes[0].id.as_str())?;
         ensure!(owned["OWNER"] == owned["NODE"] && owned["FLOWING"] == "yes", "{}", listed.text);
         ensure!(owned["BITRATE"].ends_with("bit/s") && owned["AGE"].ends_with(['s', 'm']), "{}", listed.text);
-        let read = listed.rows.iter().find(|row| row["WORKERS"] == "1").context("nobody reads it")?;
+        let read = listed.rows.iter().find(|row| row["WORKERS"] == "1").context("no worker reads the stream")?;
         ensure!(read["OWNER"] == owned["NODE"] && read["NODE"].starts_with("dist-"), "{}", listed.text);
         Ok(())
     })
@@ -146,13 +148,13 @@ async fn the_page_shows_a_drains_phase_and_blockers_the_decisions_reasons_and_wh
         return notes::skipped("the status page in a browser", &missing);
     }
     let _turn = lab::turn().await;
-    let scene = Scene::set().await.expect("a fleet");
+    let scene = Scene::set().await.expect("the fleet starts");
     let before = scene.at.orchestrator(Role::Distribution).await.expect("shown");
     let decision = &before.decisions[0];
     let reason = decision.reasons.first().expect("a decision has a reason").clone();
-    let by = &scene.lab.node(&decision.by).expect("there").agent.process;
+    let by = &scene.lab.node(&decision.by).expect("it exists").agent.process;
     let log = std::fs::read_to_string(by.log_path()).expect("its log");
-    // Figures in it change by the second.
+    // The numbers in the reason change every second, so compare only its text.
     let words = reason.split(|c: char| c.is_ascii_digit()).max_by_key(|part| part.len()).unwrap_or_default();
     let number = format!("number={} ", decision.number);
     let logged = |line: &str| line.contains("decided to ") && line.contains(words) && line.contains(&number);
@@ -162,19 +164,19 @@ async fn the_page_shows_a_drains_phase_and_blockers_the_decisions_reasons_and_wh
     let page = browser.run("return document.documentElement.outerHTML;").await.expect("a page");
     let page = page.as_str().expect("text");
     let shows = |what: &str| assert!(page.contains(what), "the page does not show {what:?}:\n{page}");
-    // Another may have been elected while the browser drew.
+    // Another orchestrator may have been elected while the page was rendered.
     let after = scene.at.orchestrator(Role::Distribution).await.expect("shown");
     let leads = |view: &OrchestratorView| {
         let (Some(leader), Some(epoch)) = (&view.leader, view.epoch) else { return false };
         page.contains(&format!(r#"Orchestrated by <strong class="name">{leader}</strong>, epoch {epoch}"#))
     };
-    assert!(leads(&before) || leads(&after), "who orchestrates is not shown:\n{page}");
-    // No worker is left there, and one viewer.
+    assert!(leads(&before) || leads(&after), "the page does not show the orchestrator:\n{page}");
+    // The draining node has no workers left, and one viewer.
     let cell = |name: &str, figure: u32| format!(r#"<td class="number" role="cell" data-label="{name}">{figure}</td>"#);
     shows(&format!("draining</span></td>{}{}", cell("Workers", 0), cell("Viewers", 1)));
     shows(r#"<li class="now" aria-current="step">4 viewer draining</li>"#);
     shows(&format!(r#"<strong class="name">{}</strong>"#, scene.drained));
-    // Figures in it change by the second.
+    // The numbers in the blocker change every second, so compare only its text.
     shows(
         scene.waits[0]
             .trim_start_matches(|c: char| c.is_ascii_digit())
@@ -187,6 +189,6 @@ async fn the_page_shows_a_drains_phase_and_blockers_the_decisions_reasons_and_wh
     shows("systemctl restart mediamtx");
     shows(r#"<span class="name">anpr-1</span>"#);
     shows("&lt;img src=x onerror=alert(1)&gt;");
-    assert!(!page.contains("<img"), "what was said is in the page as HTML:\n{page}");
+    assert!(!page.contains("<img"), "the pause reason was not escaped:\n{page}");
     notes::ran("the status page in chromium, during a drain");
 }

@@ -1,4 +1,5 @@
-//! A fleet of which no node was started by hand: two orchestrators size and heal two clusters, each by its own load.
+//! Tests a fleet in which the orchestrators launch every node. Two orchestrators scale and repair the ingestion and
+//! distribution clusters, each according to its own load.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,21 +17,23 @@ use mtxfleet_tests::lab::{self, CLUSTER, Lab, cycles};
 use mtxfleet_tests::notes;
 use mtxfleet_wire::{ClusterName, NodeId, RegistryKeys, Role, StreamName};
 
-/// Windows, a launch, cameras that change hands, and a machine that has other things to do.
+/// Allows for the scaling windows, a launch, camera handovers and a busy test machine.
 const WITHIN: Duration = Duration::from_secs(120);
 
 const CAMERAS_PER_NODE: u32 = 3;
 
-/// A camera that changes hands counts at two nodes for a second or two: that must not look like more of them.
+/// A camera counts on two nodes for a second or two during a handover. The window must be longer, so that a handover
+/// does not look like more cameras.
 const UP_WINDOW: Duration = Duration::from_secs(4);
 
-/// Workers and plain readers that are there all along.
+/// The number of workers and plain readers that stay connected throughout the test.
 const STEADY: u32 = 4;
 
-/// Frames that every worker gets between two changes.
+/// The number of frames that every worker must receive between two changes.
 const AT_REST: usize = 25;
 
-/// As `systemctl restart` does: ends the server, which whoever keeps the machine's programs then starts again.
+/// A restart command that imitates `systemctl restart`. It kills the server, and the simulated machine's supervisor
+/// starts it again.
 const RESTART: &str = "restart_command = [\"sh\", \"-c\", \"kill -9 $(grep -la '{dir}/[m]ediamtx.yml' /proc/[0-9]*/cmdline | \
                        cut -d/ -f3)\"]\n";
 
@@ -46,10 +49,11 @@ async fn fleet() -> Lab {
     let cameras = "redis = true\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
     let settings = Settings { cameras, mediamtx: RESTART.to_owned(), ..cycles::settings() };
     let builder = Lab::builder().pulled([CameraKind::H264WithBFrames, CameraKind::H265]);
-    builder.settings(settings).cloud(ingestion).cloud(cycles::cloud(STEADY)).start().await.expect("a fleet")
+    builder.settings(settings).cloud(ingestion).cloud(cycles::cloud(STEADY)).start().await.expect("the fleet starts")
 }
 
-/// So many cameras in the inventory, named `cam1` and up. There are two, and the others are names for these.
+/// Writes an inventory of `cameras` cameras, named from `cam1` upwards. Only two cameras exist, and the other entries
+/// are aliases for them.
 async fn inventory(lab: &Lab, cameras: usize) -> Result<Vec<StreamName>> {
     let names: Vec<StreamName> =
         (1..=cameras).map(|number| StreamName::new(format!("cam{number}"))).collect::<Result<_, _>>()?;
@@ -58,14 +62,14 @@ async fn inventory(lab: &Lab, cameras: usize) -> Result<Vec<StreamName>> {
     };
     let entries: Vec<(String, String)> = names.iter().enumerate().map(entry).collect();
     let key = RegistryKeys::new(&ClusterName::new(CLUSTER)?).cameras();
-    let mut redis = lab.redis.as_ref().context("it has one")?.connect().await?;
+    let mut redis = lab.redis.as_ref().context("it is not configured")?.connect().await?;
     redis::pipe().atomic().del(&key).hset_multiple(&key, &entries).exec_async(&mut redis).await?;
     Ok(names)
 }
 
-/// Waits until each camera delivers where it is placed among so many ingestion nodes, and nowhere else.
+/// Waits until there are `nodes` ingestion nodes, and each camera streams on its assigned node and on no other.
 async fn wait_placed(lab: &Lab, cameras: &[StreamName], nodes: usize) -> Result<Vec<(StreamName, NodeId)>> {
-    wait_for(format!("{} cameras at their places among {nodes} nodes", cameras.len()), WITHIN, async || {
+    wait_for(format!("{} cameras to be on their assigned nodes, out of {nodes}", cameras.len()), WITHIN, async || {
         let launched = lab.nodes_of(&lab.groups[0]).await?;
         let launched: BTreeSet<NodeId> = launched.into_iter().map(|node| node.id).collect();
         ensure!(launched.len() == nodes, "{launched:?}");
@@ -80,10 +84,10 @@ async fn wait_placed(lab: &Lab, cameras: &[StreamName], nodes: usize) -> Result<
     .await
 }
 
-/// The only one of its role.
+/// Waits until the group has exactly one node, and returns that node.
 async fn only(lab: &Lab, cloud: &CloudGroup) -> Result<CloudNode> {
     let mut nodes = lab.wait_nodes_of(cloud, 1, WITHIN).await?;
-    nodes.pop().context("one")
+    nodes.pop().context("there is none")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -95,7 +99,7 @@ async fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_
     let alone = wait_placed(&lab, &few, 1).await.expect("one node has both");
     let audience = Audience::gather(&lab, PerCamera { workers: 1, controls: 1, viewers: 0 }).await.expect("readers");
 
-    // Cameras and readers come at once.
+    // Add cameras and readers at the same time.
     let began = Instant::now();
     let many = inventory(&lab, 2 * CAMERAS_PER_NODE as usize).await.expect("written");
     let crowd: Vec<_> = (0..cycles::crowd(STEADY)).map(|_| lab.plain_reader("cam1")).collect();
@@ -103,10 +107,10 @@ async fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_
     let (shared, _) = (shared.expect("two nodes share the cameras"), readers_at.expect("three nodes have the readers"));
     let grown = began.elapsed();
     let moved = shared.iter().filter(|(name, node)| few.contains(name) && *node != alone[0].1).count();
-    assert!(moved > 0, "no camera that workers read has moved, so this proves little: {shared:?}");
+    assert!(moved > 0, "no camera with a worker has moved, so the test proves little: {shared:?}");
     audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
 
-    // And go at once.
+    // Remove them at the same time.
     let began = Instant::now();
     drop(crowd);
     let few = inventory(&lab, 2).await.expect("written");
@@ -115,73 +119,75 @@ async fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_
     wait_placed(&lab, &few, 1).await.expect("one node has both again");
     let shrunk = began.elapsed();
     audience.wait_for_more(AT_REST, PATIENCE).await.expect("frames");
-    let results = audience.finish().await.expect("comparable");
+    let results = audience.finish().await.expect("the frames can be compared");
     notes::ran(&format!(
-        "two clusters at once on {}: both grown after {grown:.0?}, both shrunk after {shrunk:.0?}; {moved} of 2 cameras \
-         that workers read moved at first; plain readers lost {}",
+        "two clusters at once on {}: both scaled out after {grown:.0?}, both scaled in after {shrunk:.0?}; \
+         {moved} of the 2 cameras with workers moved during scale-out; plain readers lost {} frames",
         lab.server.kind,
         results.lost_by_control()
     ));
     assert_eq!(results.workers.len(), 2);
     assert_eq!(results.imperfect().collect::<Vec<_>>().len(), 0, "{:#?}", results.workers);
-    assert!(results.missed_by_control() > 0, "a control that loses nothing proves nothing: {:#?}", results.control);
+    assert!(results.missed_by_control() > 0, "the plain readers lost nothing, so the test proves nothing: {:#?}", results.control);
 
     server_hangs(&lab, ingestion, &few).await;
     last_machine_hangs(&lab, ingestion, &few).await;
 }
 
-/// The agent has it started again, and its cameras are back: nobody else could have them.
+/// Freezes the server of the only ingestion node. Its agent must restart it and pull its cameras again, because no
+/// other node can take them.
 async fn server_hangs(lab: &Lab, ingestion: &CloudGroup, cameras: &[StreamName]) {
     let node = only(lab, ingestion).await.expect("one is left");
     let viewer = read(lab).await;
     let began = Instant::now();
     ingestion.signal(&node.id, "server", libc::SIGSTOP).expect("it runs");
-    wait_for("its agent to say what ails it", WITHIN, async || -> Result<()> {
-        let load = node.api.member().await?.load.context("it says nothing")?;
+    wait_for("the agent to report the fault", WITHIN, async || -> Result<()> {
+        let load = node.api.member().await?.load.context("the node has not reported its load")?;
         ensure!(load.is_broken(), "{load:?}");
         Ok(())
     })
     .await
     .expect("found");
-    wait_for("its server to be well", WITHIN, async || -> Result<()> {
-        let load = node.api.member().await?.load.context("it says nothing")?;
+    wait_for("the server to be healthy", WITHIN, async || -> Result<()> {
+        let load = node.api.member().await?.load.context("the node has not reported its load")?;
         ensure!(!load.is_broken(), "{load:?}");
         Ok(())
     })
     .await
     .expect("started again");
-    wait_placed(lab, cameras, 1).await.expect("it pulls them again");
+    wait_placed(lab, cameras, 1).await.expect("the node pulls its cameras again");
     reads_again(&viewer).await;
     let now = only(lab, ingestion).await.expect("one");
-    assert_eq!(now.instance, node.instance, "a server that can be started again is no reason to replace a machine");
-    notes::ran(&format!("a server that hung was started again by its agent: well after {:.1?}", began.elapsed()));
+    assert_eq!(now.instance, node.instance, "a machine must not be replaced when restarting its server is enough");
+    notes::ran(&format!("a hung server was restarted by its agent: healthy after {:.1?}", began.elapsed()));
 }
 
-/// Nobody is left who could lead its cluster.
+/// Freezes the last ingestion machine, which leaves its cluster without an orchestrator. The other cluster's
+/// orchestrator must replace it.
 async fn last_machine_hangs(lab: &Lab, ingestion: &CloudGroup, cameras: &[StreamName]) {
     let node = only(lab, ingestion).await.expect("one is left");
     let viewer = read(lab).await;
     let began = Instant::now();
     ingestion.signal_node(&node.id, libc::SIGSTOP).expect("it runs");
-    wait_for("another instance in its place", WITHIN, async || -> Result<()> {
+    wait_for("a replacement instance", WITHIN, async || -> Result<()> {
         let group = ingestion.group().await?;
         ensure!(group.present().all(|instance| instance.id != node.instance), "{group:?}");
         Ok(())
     })
     .await
     .expect("replaced");
-    wait_placed(lab, cameras, 1).await.expect("its successor pulls them");
+    wait_placed(lab, cameras, 1).await.expect("the replacement pulls the cameras");
     reads_again(&viewer).await;
     notes::ran(&format!("the last ingestion node replaced by the other orchestrator: after {:.1?}", began.elapsed()));
-    // Who leads the cluster now does so from its own node.
+    // The new node must take over as the orchestrator of its cluster.
     let successor = only(lab, ingestion).await.expect("one");
     let leads = async || -> Result<()> {
         let leader = lab.leader_of(ingestion).await?.id;
         ensure!(leader == successor.id, "{leader} leads");
         Ok(())
     };
-    wait_for("the new node to lead", WITHIN, leads).await.expect("it does");
-    wait_reason(lab, Role::Ingestion, "ask for 1 node(s)", WITHIN).await.expect("it decides");
+    wait_for("the new node to lead", WITHIN, leads).await.expect("the new node leads");
+    wait_reason(lab, Role::Ingestion, "ask for 1 node(s)", WITHIN).await.expect("the orchestrator makes decisions");
 }
 
 async fn read(lab: &Lab) -> ReconnectingReader {
@@ -191,9 +197,9 @@ async fn read(lab: &Lab) -> ReconnectingReader {
     viewer
 }
 
-/// It was cut off, since its camera's only owner was gone.
+/// Waits until the viewer has reconnected. It was disconnected because its camera's only owner failed.
 async fn reads_again(viewer: &ReconnectingReader) {
-    wait_for("frames at a viewer that was cut off", WITHIN, async || {
+    wait_for("frames at the reconnected viewer", WITHIN, async || {
         if viewer.times_cut_off() > 0 && viewer.receives() { Ok(()) } else { Err("none") }
     })
     .await

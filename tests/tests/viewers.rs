@@ -1,5 +1,6 @@
-//! Viewers in a browser, on MediaMTX's own pages (`?page=mediamtx`) through HAProxy: what a drain, a crash, a Redis outage and a
-//! node that comes are to them; and what an ingestion node that drains, crashes or comes is to them, to a worker and to its camera.
+//! Tests browsers that watch on MediaMTX's own pages (`?page=mediamtx`) through a load balancer. The tests cover a
+//! drain, a crash, a Redis outage and a joining node. They also cover how an ingestion node that drains, crashes or
+//! joins affects browsers, a worker and the camera.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -21,47 +22,47 @@ use mtxfleet_wire::{DrainOutcome, NodeId, Role, StreamName};
 
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
-/// How long they are watched where nothing is to happen to them.
+/// How long viewers are observed during an event that must not affect them.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// The lab's drains disconnect viewers in the last second of the viewers' window, of 6 s.
+/// With these settings, a drain disconnects viewers in the last second of a 6 s viewer window.
 const DRAIN: &str = "viewer_window = \"6s\"\nviewer_cut = \"1s\"\n";
 
-/// Pictures of 3 s.
+/// The number of frames in 3 s.
 const STEADY: u64 = 75;
 
-/// From the order on.
+/// How long after the drain command viewers must remain connected.
 const UNTOUCHED: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn browsers_are_cut_once_by_a_drain_and_come_back_through_the_same_url_on_mediamtx() {
     if let Some(server) = real("HLS and WebRTC viewers in a browser").await {
-        browsers_watch(server).await.expect("they watch");
+        browsers_watch(server).await.expect("the scenario passes");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ingestion_node_that_goes_cuts_all_once_and_they_come_back_through_the_same_url_on_mediamtx() {
-    if let Some(server) = real("viewers in a browser of a camera whose ingestion node goes").await {
-        an_ingestion_node_goes(server).await.expect("they watch");
+    if let Some(server) = real("browsers watching a camera whose ingestion node leaves").await {
+        an_ingestion_node_goes(server).await.expect("the scenario passes");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_ingestion_node_that_comes_cuts_the_viewers_of_its_cameras_once_on_mediamtx() {
-    if let Some(server) = real("viewers in a browser of a camera that a new ingestion node takes").await {
-        an_ingestion_node_comes(server).await.expect("they watch");
+    if let Some(server) = real("browsers watching a camera that moves to a new ingestion node").await {
+        an_ingestion_node_comes(server).await.expect("the scenario passes");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_browser_by_moq_is_given_time_by_a_drain_cut_and_back_with_its_node_on_mediamtx() {
-    if let Some(server) = real("a viewer in a browser by MoQ").await {
+    if let Some(server) = real("a browser that uses MoQ").await {
         a_browser_by_moq(server).await.expect("it watches");
     }
 }
 
-/// The real server and a browser; a loud skip without them.
+/// Returns the real MediaMTX if it and a browser are available. Otherwise records that the test was skipped.
 pub async fn real(what: &str) -> Option<ServerBinary> {
     if let Some(missing) = Viewer::missing() {
         notes::skipped(what, &missing);
@@ -70,7 +71,7 @@ pub async fn real(what: &str) -> Option<ServerBinary> {
     let found = tokio::task::spawn_blocking(server_binary::find_real).await.expect("no panic");
     let server = found.expect("MEDIAMTX_BIN works, when it is set");
     let absent = |reasons: Vec<String>| {
-        notes::skipped(what, &format!("needs MediaMTX itself: {}", reasons.join("; ")));
+        notes::skipped(what, &format!("needs the real MediaMTX: {}", reasons.join("; ")));
     };
     server.map_err(absent).ok()
 }
@@ -81,7 +82,7 @@ pub fn fleet(server: ServerBinary, drain: &str) -> Builder {
     builder.server(server).web()
 }
 
-/// Starts it, with its browsers behind `mtxfleet balancer` with these options.
+/// Starts the fleet, and routes its browsers through `mtxfleet balancer` with these options.
 pub async fn balanced(fleet: Builder, options: &[&str]) -> Result<(Lab, FleetBalancer)> {
     let mut lab = fleet.web().common_ports().start().await?;
     let nodes: Vec<NodeId> = lab.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
@@ -108,9 +109,9 @@ async fn browsers_watch(server: ServerBinary) -> Result<()> {
     for (kind, _) in &viewers {
         before.push(sessions(&lab, *kind).await?);
     }
-    lab.redis.as_mut().context("there")?.process.kill();
+    lab.redis.as_mut().context("it is missing")?.process.kill();
     tokio::time::sleep(QUIET).await;
-    lab.redis.as_mut().context("there")?.restart().await?;
+    lab.redis.as_mut().context("it is missing")?.restart().await?;
     for node in &lab.nodes {
         wait_for(format!("{} to reach Redis", node.id), PATIENCE, async || -> Result<()> {
             ensure!(node.agent.member().await?.load.is_some_and(|load| load.redis == Some(true)), "not yet");
@@ -125,14 +126,14 @@ async fn browsers_watch(server: ServerBinary) -> Result<()> {
             idle = Some(node.id.clone());
         }
     }
-    let idle = idle.context("every node serves somebody")?;
+    let idle = idle.context("every node has a reader")?;
     drained_and_back(&lab, &idle).await?;
     for ((kind, _), before) in viewers.iter().zip(&before) {
-        ensure!(sessions(&lab, *kind).await? == *before, "{kind:?}: cut by what is not its business");
+        ensure!(sessions(&lab, *kind).await? == *before, "{kind:?}: disconnected by an unrelated event");
     }
-    ensure!(plain.times_cut_off() == 0, "the plain reader was cut off");
+    ensure!(plain.times_cut_off() == 0, "the plain reader was disconnected");
     notes::ran(
-        "browsers and a plain reader: not touched by a Redis outage, nor by a node that goes and comes elsewhere",
+        "browsers and a plain reader: unaffected by a Redis outage and by another node leaving and rejoining",
     );
 
     drained_under(&lab, &viewers).await?;
@@ -146,10 +147,10 @@ async fn browsers_watch(server: ServerBinary) -> Result<()> {
             .await
             .with_context(|| format!("{kind:?}, after a crash"))?;
         notes::ran(&format!(
-            "a browser on {kind:?}, its node killed: back by itself; stood still {}",
+            "a browser on {kind:?}, its node killed: reconnected automatically; stalled for {}",
             stood_still(&seen, cuts)
         ));
-        // The other one's crash has to leave a node.
+        // Restart the node, so that one is still left when the next viewer's node is killed.
         let node = lab.node_mut(&was.node)?;
         node.server.process.restart()?;
         node.restart_agent().await?;
@@ -159,16 +160,16 @@ async fn browsers_watch(server: ServerBinary) -> Result<()> {
     Ok(())
 }
 
-/// No load balancer here takes QUIC: it knows its node.
+/// None of the test's load balancers handles QUIC, so the browser connects directly to a node.
 async fn a_browser_by_moq(server: ServerBinary) -> Result<()> {
     let _turn = lab::turn_alone().await;
     let lab = fleet(server, DRAIN).start().await?;
     let node = lab.node(&NodeId::new("dist-1")?)?;
-    let url = format!("https://{}/cam1/", node.server.at.web.context("it serves browsers")?.moq);
+    let url = format!("https://{}/cam1/", node.server.at.web.context("the web ports are enabled")?.moq);
     let viewer = Viewer::watch("moq", &url, lab.folder(), &lab.logs()).await?;
     let (was, Seen { cuts, .. }) = settled(&lab, Kind::Moq, &viewer).await?;
     ensure!(was.node == node.id, "{was:?}");
-    wait_for("its agent to count it", PATIENCE, async || -> Result<()> {
+    wait_for("the agent to count the viewer", PATIENCE, async || -> Result<()> {
         let load = node.agent.member().await?.load.context("no report")?;
         ensure!(load.viewers == Some(1), "{load:?}");
         Ok(())
@@ -181,22 +182,22 @@ async fn a_browser_by_moq(server: ServerBinary) -> Result<()> {
         if ordered.elapsed() >= UNTOUCHED {
             break;
         }
-        ensure!(now == [was.clone()], "{now:?} {:?} after the order, not {was:?}", ordered.elapsed());
+        ensure!(now == [was.clone()], "the sessions are {now:?} at {:?} after the drain command, expected {was:?}", ordered.elapsed());
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     let record = drain::follow(&node.agent, &order.drain, DRAIN_WITHIN, |_| {}).await?;
     ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
-    ensure!(!sessions(&lab, Kind::Moq).await?.contains(&was), "it is still there");
+    ensure!(!sessions(&lab, Kind::Moq).await?.contains(&was), "the session is still open");
     node.agent.undrain().await?.map_err(|refused| anyhow::anyhow!("{refused:?}"))?;
     let seen = comes_back(&lab, Kind::Moq, &viewer, |now| now.id != was.id).await?;
     notes::ran(&format!(
-        "a browser by MoQ, its node drained: cut, and back once that was; stood still {}",
+        "a browser on MoQ, its node drained: disconnected, and reconnected when the node returned; stalled for {}",
         stood_still(&seen, cuts.len())
     ));
     Ok(())
 }
 
-/// The node of each viewer, one after another.
+/// Drains the node of each viewer in turn.
 async fn drained_under(lab: &Lab, viewers: &[(Kind, Viewer)]) -> Result<()> {
     for (kind, viewer) in viewers {
         let (was, Seen { cuts, url, .. }) = settled(lab, *kind, viewer).await?;
@@ -208,7 +209,7 @@ async fn drained_under(lab: &Lab, viewers: &[(Kind, Viewer)]) -> Result<()> {
             if ordered.elapsed() >= UNTOUCHED {
                 break;
             }
-            ensure!(now == [was.clone()], "{kind:?} has {now:?} {:?} after the order, not {was:?}", ordered.elapsed());
+            ensure!(now == [was.clone()], "{kind:?} has {now:?} at {:?} after the drain command, expected {was:?}", ordered.elapsed());
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         let record = drain::follow(agent, &order.drain, DRAIN_WITHIN, |_| {}).await?;
@@ -221,13 +222,15 @@ async fn drained_under(lab: &Lab, viewers: &[(Kind, Viewer)]) -> Result<()> {
         lab.wait_in_service(&was.node, PATIENCE).await?;
         let stood = stood_still(&seen, cuts);
         notes::ran(&format!(
-            "a browser on {kind:?}, its node drained: cut once, back through the same URL; stood still {stood}"
+            "a browser on {kind:?}, its node drained: disconnected once, reconnected through the same URL; \
+             stalled for {stood}"
         ));
     }
     Ok(())
 }
 
-/// The camera publishes, and the distribution node redirects its MediaMTX to the owner.
+/// Drains and then kills the ingestion node of a publishing camera. The distribution node redirects its MediaMTX to the
+/// owner.
 async fn an_ingestion_node_goes(server: ServerBinary) -> Result<()> {
     let _turn = lab::turn_alone().await;
     let builder = Lab::builder().ingestion(2).distribution(1).pulled([CameraKind::H264]).settings(Settings::demo());
@@ -256,23 +259,24 @@ async fn an_ingestion_node_goes(server: ServerBinary) -> Result<()> {
     owner_beside(&lab, Some(&second)).await?;
     all_come_back(&lab, &viewers, &was, "the camera's ingestion node killed").await?;
     let goes_on = async || if worker.frames() > seen + STEADY as usize { Ok(()) } else { Err("few frames") };
-    wait_for("the worker to go on", PATIENCE, goes_on).await?;
+    wait_for("the worker to continue", PATIENCE, goes_on).await?;
 
     let recording = worker.stop().await;
     let truth = truth.stop().await;
     let found = compare::compare(&truth.arrivals, &recording.arrivals, recording.ended)?;
     let told = &recording.discontinuities;
     ensure!((found.duplicated, found.out_of_order, found.foreign) == (0, 0, 0), "{found:#?}");
-    ensure!(found.lost > 0 && told.len() >= 2, "each time it lacks what was not sent: {found:#?}, told {told:?}");
+    ensure!(found.lost > 0 && told.len() >= 2, "the worker must miss frames in both outages and report each: {found:#?}, reported {told:?}");
     notes::ran(&format!(
-        "its worker lacks {} frames of a camera that went elsewhere twice, has no other twice or late, and was told: {}",
+        "the worker of a camera that changed nodes twice: {} frames lost, none duplicated or reordered; it \
+         reported: {}",
         found.lost,
         told.join("; ")
     ));
     Ok(())
 }
 
-/// The fleet pulls the camera, which another ingestion node takes when it comes.
+/// Adds an ingestion node, which takes over a pulled camera.
 async fn an_ingestion_node_comes(server: ServerBinary) -> Result<()> {
     let _turn = lab::turn_alone().await;
     let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
@@ -287,10 +291,10 @@ async fn an_ingestion_node_comes(server: ServerBinary) -> Result<()> {
     let both = BTreeSet::from([first.clone(), second.clone()]);
     let names = (1..100).map(|number| StreamName::new(format!("gate{number}")).expect("a name"));
     let is_for_second = |name: &StreamName| placement::place([name], &both).get(name) == Some(&second);
-    let name = names.into_iter().find(is_for_second).context("one of a hundred")?;
+    let name = names.into_iter().find(is_for_second).context("none of the names is placed on the second node")?;
     let entry = format!("[[camera]]\nname = \"{name}\"\nurl = \"{}\"\n", lab.pulled[0].url());
     std::fs::write(lab.folder().join("cameras.toml"), entry)?;
-    ensure!(owner_beside(&lab, None).await? == first, "nobody else is there");
+    ensure!(owner_beside(&lab, None).await? == first, "the only running node must own the camera");
     let viewers = watch(&lab, name.as_str()).await?;
     let was = all_settled(&lab, &viewers).await?;
 
@@ -298,25 +302,25 @@ async fn an_ingestion_node_comes(server: ServerBinary) -> Result<()> {
     node.server.process.restart()?;
     node.server.wait_ready().await?;
     node.restart_agent().await?;
-    ensure!(owner_beside(&lab, Some(&first)).await? == second, "it has its camera");
-    all_come_back(&lab, &viewers, &was, "its camera taken by an ingestion node that came").await
+    ensure!(owner_beside(&lab, Some(&first)).await? == second, "the new node must own the camera");
+    all_come_back(&lab, &viewers, &was, "its camera moved to a new ingestion node").await
 }
 
-/// The ingestion node that has the camera, as the distribution node sees it: another than this one.
+/// Waits until the distribution node sees an owner of the camera other than `gone`, and returns that owner.
 pub async fn owner_beside(lab: &Lab, gone: Option<&NodeId>) -> Result<NodeId> {
     let mut found = None;
     wait_for("the camera to publish", DRAIN_WITHIN, async || -> Result<()> {
-        let streams = lab.of_role(Role::Distribution).next().context("one")?.agent.streams().await?;
+        let streams = lab.of_role(Role::Distribution).next().context("there is none")?.agent.streams().await?;
         let owned = streams.iter().find(|s| s.stream.owned && s.stream.flowing && Some(&s.node) != gone);
         found = Some(owned.with_context(|| format!("{streams:?}"))?.node.clone());
         Ok(())
     })
     .await?;
-    found.context("seen")
+    found.context("nothing was observed")
 }
 
 async fn watch(lab: &Lab, camera: &str) -> Result<Vec<(Kind, Viewer)>> {
-    let web = lab.balancer.web.clone().context("the lab has web frontends")?;
+    let web = lab.balancer.web.clone().context("the test cluster has no web frontends")?;
     let mut viewers = Vec::new();
     for (kind, at) in [(Kind::Hls, web.hls.bind), (Kind::WebRtc, web.whep.bind)] {
         let url = format!("http://{at}/{camera}/?page=mediamtx");
@@ -333,7 +337,7 @@ pub async fn all_settled(lab: &Lab, viewers: &[(Kind, Viewer)]) -> Result<Vec<(S
     Ok(all)
 }
 
-/// At the same node, since it is the only one.
+/// Waits until all viewers have reconnected. They return to the same distribution node, because there is only one.
 pub async fn all_come_back(lab: &Lab, viewers: &[(Kind, Viewer)], was: &[(Session, Seen)], what: &str) -> Result<()> {
     for ((kind, viewer), (was, before)) in viewers.iter().zip(was) {
         let is_new = |session: &Session| session.id != was.id;
@@ -341,7 +345,7 @@ pub async fn all_come_back(lab: &Lab, viewers: &[(Kind, Viewer)], was: &[(Sessio
         let seen = back.with_context(|| format!("{kind:?}, {what}"))?;
         ensure!(seen.url == before.url, "{kind:?}: {seen:?}");
         notes::ran(&format!(
-            "a browser on {kind:?}, {what}: back by itself through the same URL; stood still {}",
+            "a browser on {kind:?}, {what}: reconnected automatically through the same URL; stalled for {}",
             stood_still(&seen, before.cuts.len())
         ));
     }
@@ -363,23 +367,24 @@ async fn drained_and_back(lab: &Lab, node: &NodeId) -> Result<()> {
     lab.wait_in_service(node, PATIENCE).await
 }
 
-/// Waits until the viewer plays steadily over one session, another than before: it was cut once. A browser on WebRTC needs some time to find out, and then shows a first picture before the others follow.
+/// Waits until the viewer plays steadily over a single new session. A WebRTC browser needs some time to notice the
+/// disconnect, and after reconnecting it shows one frame before playback resumes.
 async fn comes_back(lab: &Lab, kind: Kind, viewer: &Viewer, is_new: impl Fn(&Session) -> bool) -> Result<Seen> {
     let mut last = None;
-    wait_for(format!("{kind:?} to come back"), DRAIN_WITHIN, async || -> Result<()> {
+    wait_for(format!("{kind:?} to reconnect"), DRAIN_WITHIN, async || -> Result<()> {
         let seen = viewer.look().await?;
         let now = sessions(lab, kind).await?;
         ensure!(now.len() == 1 && is_new(&now[0]), "{seen:?} {now:?}");
-        // It counts pictures anew.
+        // The frame count restarts with the new session.
         ensure!(seen.still < 0.5 && seen.pictures > STEADY, "{seen:?}");
         last = Some(seen);
         Ok(())
     })
     .await?;
-    last.context("seen")
+    last.context("nothing was observed")
 }
 
-/// Where MediaMTX's API lists them.
+/// A viewer's protocol, which selects the session list in MediaMTX's API.
 #[derive(Debug, Clone, Copy)]
 pub enum Kind {
     Hls,
@@ -403,7 +408,7 @@ pub struct Session {
     pub id: String,
 }
 
-/// Sessions of a kind at all nodes that live.
+/// Returns the sessions of one protocol on all running distribution nodes.
 pub async fn sessions(lab: &Lab, kind: Kind) -> Result<Vec<Session>> {
     let mut found = Vec::new();
     for node in lab.of_role(Role::Distribution) {
@@ -414,7 +419,7 @@ pub async fn sessions(lab: &Lab, kind: Kind) -> Result<Vec<Session>> {
         };
         let list: serde_json::Value = answer.error_for_status()?.json().await?;
         let items = list["items"].as_array().context("no items")?.iter();
-        // Balancers open streams where nobody watches yet.
+        // Ignore the sessions that balancers open to warm up streams that have no viewer yet.
         let watching = items.filter(|item| !item["query"].as_str().is_some_and(|query| query.contains("warm=")));
         let ids = watching.filter_map(|item| item["id"].as_str());
         found.extend(ids.map(|id| Session { node: node.id.clone(), id: id.to_owned() }));
@@ -422,7 +427,8 @@ pub async fn sessions(lab: &Lab, kind: Kind) -> Result<Vec<Session>> {
     Ok(found)
 }
 
-/// The viewer's session, once it plays: what happened to the other one may have cut it as well.
+/// Waits until the viewer plays, and returns its session. The event that was aimed at the other viewer may have
+/// disconnected this one too.
 async fn settled(lab: &Lab, kind: Kind, viewer: &Viewer) -> Result<(Session, Seen)> {
     let mut found = None;
     wait_for(format!("{kind:?} to play"), DRAIN_WITHIN, async || -> Result<()> {
@@ -432,5 +438,5 @@ async fn settled(lab: &Lab, kind: Kind, viewer: &Viewer) -> Result<(Session, See
         Ok(())
     })
     .await?;
-    found.context("seen")
+    found.context("nothing was observed")
 }

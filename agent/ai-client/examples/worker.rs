@@ -1,9 +1,9 @@
-//! A worker of a screenful: reads one camera for ever, counts pictures, and says what happens to it.
+//! A minimal worker. It reads one camera until interrupted, counts video frames, and prints gaps and moves.
 //!
 //! ```sh
 //! cargo run --example worker -- rtsp://live.example:9554 cam1 anpr-1 berlin redis://redis.example:6379
 //! ```
-//! Drain the node it reads from, and watch the leg change while the pictures go on.
+//! Drain the node that it reads from to see the leg change while frames continue to arrive.
 
 use mtxfleet_ai_client::{Item, Stream, StreamConfig};
 use tracing_subscriber::EnvFilter;
@@ -29,7 +29,7 @@ async fn main() -> anyhow::Result<()> {
                     pictures += u64::from(frame.track == 0);
                     bytes += frame.data.len();
                     if frame.track == 0 && pictures.is_multiple_of(100) {
-                        println!("{pictures} pictures, {bytes} bytes; now at {:?}", frame.wall);
+                        println!("{pictures} frames, {bytes} bytes; now at {:?}", frame.wall);
                     }
                 }
                 Some(Item::Discontinuity(gap)) => println!("a gap: {gap:?}"),

@@ -1,5 +1,7 @@
-//! What a worker was given beside the stable URL, tried once at the start. With a wrong fleet, token, agent or Redis its frames
-//! come all the same; but no notice of a drain does, and the drain waits for this worker until its deadline.
+//! Checks a worker's Redis and agent settings at startup, and lists the fleet's streams.
+//!
+//! With a wrong cluster name, token, agent or Redis URL, frames still arrive but drain notices do not. A drain would
+//! then wait for this worker until its deadline, so these mistakes are logged as warnings.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,18 +15,19 @@ use crate::agent::{self, ANSWER, get, http_client, reason};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::frame::Track;
 
-/// A stream that has not come by then is asked for: a node that has to fetch it takes half as long, keyframes close together.
+/// If a stream has not opened after this long, the worker checks whether it is published. With frequent keyframes, a
+/// node needs about half this time to pull a stream.
 const ASK_AFTER: Duration = Duration::from_secs(1);
 
-/// Warns of everything that does not work.
+/// Logs a warning for each Redis or agent setting that does not work.
 pub(crate) async fn check(settings: CheckedConfig, http: reqwest::Client) {
     let stream = settings.stream.as_str();
     if let Err(why) = redis_of(&settings).await {
-        tracing::warn!(stream, why, "no notice of a drain will come by Redis");
+        tracing::warn!(stream, why, "cannot receive drain notices through Redis");
     }
     let asked = settings.agents.iter().map(async |url| {
         if let Err(why) = agent(&settings, &http, url).await {
-            tracing::warn!(stream, agent = %url, why, "an agent is of no use to this worker");
+            tracing::warn!(stream, agent = %url, why, "this worker cannot use the agent");
         }
     });
     futures::future::join_all(asked).await;
@@ -34,33 +37,34 @@ async fn redis_of(settings: &CheckedConfig) -> Result<(), String> {
     let Some(redis) = &settings.redis else { return Ok(()) };
     match redis.exists(settings.keys.nodes()).await? {
         true => Ok(()),
-        false => Err(format!("it knows no fleet called {}: check `cluster`", settings.cluster)),
+        false => Err(format!("Redis has no fleet named {}: check `cluster`", settings.cluster)),
     }
 }
 
 async fn agent(settings: &CheckedConfig, http: &reqwest::Client, agent: &Url) -> Result<(), String> {
     let fleet: FleetView = get(http, agent, "fleet").await?;
     if fleet.cluster != settings.cluster.as_str() {
-        return Err(format!("it is of the fleet {}, and not of {}: check `cluster`", fleet.cluster, settings.cluster));
+        return Err(format!("the agent belongs to fleet {}, not {}: check `cluster`", fleet.cluster, settings.cluster));
     }
     if settings.redis.is_some() && !settings.recordings {
-        // Neither reports nor recordings go through it.
+        // The agent is used for neither reports nor recordings, so the token does not matter.
         return Ok(());
     }
-    // The least that needs the token: what this one node has recorded just now.
+    // This is the cheapest request that needs the token: the node's own most recent recording.
     let url = agent::url(agent, &format!("recordings/{}?here=true&ago=0", settings.stream));
     let answer =
         crate::login::send(settings, http.get(url).timeout(ANSWER)).await.map_err(|error| with_causes(&error))?;
     match answer.status().as_u16() {
         401 | 403 => {
             let said = answer.text().await.unwrap_or_default();
-            Err(format!("it refuses `worker_token`: {}", reason(&said)))
+            Err(format!("the agent rejected `worker_token`: {}", reason(&said)))
         }
         _ => Ok(()),
     }
 }
 
-/// Waits until a stream is open, or cannot be opened. When nobody publishes it, that is said soon, and not only at the end.
+/// Waits until the stream opens or fails. If the stream is not published, logs a warning early instead of only at the
+/// timeout.
 pub(crate) async fn opened(
     settings: &CheckedConfig,
     http: &reqwest::Client,
@@ -74,9 +78,9 @@ pub(crate) async fn opened(
         opened = &mut opened => return opened.map_err(|_| Error::Task)?,
         published = asked => published,
     };
-    let nobody = (published == Some(false)).then(|| format!("nobody publishes {}", settings.stream));
+    let nobody = (published == Some(false)).then(|| format!("stream {} is not published", settings.stream));
     if let Some(nobody) = &nobody {
-        tracing::warn!("{nobody}; it is waited for");
+        tracing::warn!("{nobody}; waiting for it");
     }
     match (opened.await.map_err(|_| Error::Task)?, nobody) {
         (Err(Error::NotOpened { after, why }), Some(nobody)) => {
@@ -86,9 +90,9 @@ pub(crate) async fn opened(
     }
 }
 
-/// As far as anybody knows.
+/// Asks Redis or an agent whether the stream is published. Returns `None` if neither can say.
 async fn is_published(settings: &CheckedConfig, http: &reqwest::Client) -> Option<bool> {
-    // Where there is no such fleet, nothing is known of its streams.
+    // If Redis does not know this fleet, a missing stream entry proves nothing.
     if let Some(redis) = &settings.redis
         && let Ok(true) = redis.exists(settings.keys.nodes()).await
     {
@@ -100,21 +104,21 @@ async fn is_published(settings: &CheckedConfig, http: &reqwest::Client) -> Optio
     Some(listed(settings, http).await.ok()?.contains(&settings.stream))
 }
 
-/// Why the fleet's streams are not known.
+/// The error returned by [`published`].
 #[derive(Debug, thiserror::Error)]
 pub enum NoList {
-    /// As [`Error::Config`].
+    /// The configuration is invalid. See [`Error::Config`].
     #[error("the configuration is not valid:\n{0}")]
     Config(String),
-    #[error("no agent says which streams there are: {0}")]
+    #[error("cannot get the stream list from any agent: {0}")]
     Away(String),
 }
 
-/// Names of the streams that the fleet has now, for who reads cameras as they come and go. Agents are asked; `stream` of the
-/// configuration is not looked at, as long as it is a valid name.
+/// Asks the agents for the names of the streams that the fleet currently has. Use this to follow cameras as they are
+/// added and removed. `config.stream` must be a valid name but is otherwise ignored.
 ///
 /// # Errors
-/// [`NoList`], also where no agent is configured.
+/// [`NoList`] if the configuration is invalid, no agent is configured, or no agent responds.
 pub async fn published(config: StreamConfig) -> Result<Vec<String>, NoList> {
     let settings = CheckedConfig::try_from(config).map_err(NoList::Config)?;
     let http = http_client(&settings.given.trust).map_err(|error| NoList::Away(with_causes(&error)))?;
@@ -122,7 +126,7 @@ pub async fn published(config: StreamConfig) -> Result<Vec<String>, NoList> {
     Ok(names.iter().map(ToString::to_string).collect())
 }
 
-/// From the first agent that answers.
+/// Returns the ready streams according to the first agent that responds.
 async fn listed(settings: &CheckedConfig, http: &reqwest::Client) -> Result<BTreeSet<StreamName>, String> {
     let streams: Vec<StreamView> = agent::first_of(&settings.agents, |agent| get(http, agent, "streams")).await?;
     let there = streams.into_iter().filter(|view| view.stream.owned && view.stream.ready);
@@ -140,7 +144,7 @@ mod tests {
     const REFUSAL: &str =
         r#"{"type":"about:blank","title":"Unauthorized","status":401,"detail":"the token is not the one"}"#;
 
-    /// An agent of the fleet `lab` that has `cam1`, and wants the token `right`.
+    /// Starts a mock agent of the fleet `lab`, which has `cam1` and expects the token `right`.
     async fn an_agent() -> String {
         let recordings = async |headers: HeaderMap| match headers.get("authorization") {
             Some(token) if token == "Bearer right" => (StatusCode::OK, "{}"),
@@ -174,9 +178,9 @@ mod tests {
             agent(&settings, &http, &settings.agents[0]).await.err().unwrap_or_default()
         };
         assert_eq!(said("lab", "right", &here).await, "");
-        assert!(said("main", "right", &here).await.contains("of the fleet lab, and not of main: check `cluster`"));
-        assert_eq!(said("lab", "wrong", &here).await, "it refuses `worker_token`: the token is not the one");
-        assert_ne!(said("lab", "right", "http://127.0.0.1:1").await, "", "nobody listens there");
+        assert!(said("main", "right", &here).await.contains("belongs to fleet lab, not main: check `cluster`"));
+        assert_eq!(said("lab", "wrong", &here).await, "the agent rejected `worker_token`: the token is not the one");
+        assert_ne!(said("lab", "right", "http://127.0.0.1:1").await, "", "nothing listens on this port");
         let redis = Some("redis://127.0.0.1:1".to_owned());
         let config = StreamConfig { redis, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };
         let no_redis = redis_of(&CheckedConfig::try_from(config).expect("valid")).await;
@@ -196,10 +200,10 @@ mod tests {
         assert!(agent(&settings, &http, &settings.agents[0]).await.is_err());
         std::fs::write(file.path(), "right\nthe next one\n").expect("written");
         assert_eq!(agent(&settings, &http, &settings.agents[0]).await, Ok(()));
-        // As `fetch-token > FILE` leaves it until the next one has come.
+        // `fetch-token > FILE` leaves the file empty until the new token arrives.
         std::fs::write(file.path(), "").expect("written");
-        assert_eq!(published(settings.given.clone()).await.expect("no mistake of the configuration"), ["cam1"]);
-        assert_eq!(agent(&settings, &http, &settings.agents[0]).await, Ok(()), "with the last one, not the first");
+        assert_eq!(published(settings.given.clone()).await.expect("the configuration is still valid"), ["cam1"]);
+        assert_eq!(agent(&settings, &http, &settings.agents[0]).await, Ok(()), "the most recently read token is used");
     }
 
     #[tokio::test]

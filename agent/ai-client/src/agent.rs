@@ -1,4 +1,4 @@
-//! How an agent is asked over HTTP.
+//! HTTP helpers for requests from a worker to the fleet's agents.
 
 use std::time::Duration;
 
@@ -10,41 +10,43 @@ use crate::config::Trust;
 
 const CONNECT: Duration = Duration::from_secs(2);
 
-/// How long after one agent the next is asked.
+/// The delay between starting requests to successive agents.
 const NEXT_AFTER: Duration = Duration::from_millis(200);
 
-/// For each answer.
+/// The timeout for each request to an agent.
 pub(crate) const ANSWER: Duration = Duration::from_secs(2);
 
-/// Of an answer. 10,000 streams on one page are some 4 MiB.
+/// The maximum response size in bytes. A list of 10,000 streams is about 4 MiB.
 const LARGEST: usize = 16 << 20;
 
-/// Characters: a sentence or two.
+/// The maximum length of an error reason, in characters.
 const LONGEST_REASON: usize = 300;
 
-/// For agents. Behind `https://` the worker's own authorities count beside the machine's.
+/// Builds the HTTP client for agents. For `https://`, it trusts the configured CA certificates in addition to the
+/// system's.
 pub(crate) fn http_client(trust: &Trust) -> reqwest::Result<reqwest::Client> {
     // Another provider may have been installed by the application; either will do.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let own = match trust {
-        // It was read a moment ago.
+        // Configuration checking has just read this file, so errors are not expected.
         Trust::Authorities(file) => {
             reqwest::Certificate::from_pem_bundle(&mtxfleet_wire::pem_of(std::fs::read(file).unwrap_or_default()))?
         }
         Trust::Machine | Trust::Certificate(_) => Vec::new(),
     };
     let builder = || reqwest::Client::builder().no_proxy().connect_timeout(CONNECT).pool_idle_timeout(KEPT_FOR);
-    // A small container has no authorities, and plain HTTP needs none.
+    // A minimal container has no system CA certificates, and plain HTTP does not need them.
     builder().tls_certs_merge(own).build().or_else(|_| builder().tls_certs_only([]).build())
 }
 
-/// The first answer. One may be switched off, so the next is asked a moment later.
+/// Returns the first successful response. Requests are staggered by `NEXT_AFTER`, so an unreachable agent causes little
+/// delay.
 pub(crate) async fn first_of<'a, T, F: Future<Output = Result<T, String>>>(
     agents: &'a [Url],
     ask: impl Fn(&'a Url) -> F,
 ) -> Result<T, String> {
     if agents.is_empty() {
-        return Err("none is configured".to_owned());
+        return Err("no agent is configured".to_owned());
     }
     let in_turn = |(asked, before): (F, u32)| {
         Box::pin(async move {
@@ -56,12 +58,12 @@ pub(crate) async fn first_of<'a, T, F: Future<Output = Result<T, String>>>(
     Ok(futures::future::select_ok(asked).await?.0)
 }
 
-/// `/v1/WHAT` of an agent.
+/// Builds the URL `/v1/{what}` on an agent.
 pub(crate) fn url(agent: &Url, what: &str) -> String {
     format!("{}/v1/{what}", agent.as_str().trim_end_matches('/'))
 }
 
-/// `GET /v1/WHAT` of an agent.
+/// Sends `GET /v1/{what}` to an agent and parses the JSON response.
 pub(crate) async fn get<T: DeserializeOwned>(http: &reqwest::Client, agent: &Url, what: &str) -> Result<T, String> {
     let asked = async {
         let mut answer = http.get(url(agent, what)).send().await?.error_for_status()?;
@@ -78,7 +80,7 @@ pub(crate) async fn get<T: DeserializeOwned>(http: &reqwest::Client, agent: &Url
     serde_json::from_slice(&body.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
 }
 
-/// Why an agent has refused something: it answers with a problem (RFC 9457), and what lies between with anything.
+/// Extracts the reason from an error response. Agents send problem details (RFC 9457), but a proxy may send any text.
 pub(crate) fn reason(answer: &str) -> String {
     let problem: Option<serde_json::Value> = serde_json::from_str(answer).ok();
     let detail = problem.as_ref().and_then(|problem| problem["detail"].as_str().or(problem["error"].as_str()));
@@ -95,12 +97,12 @@ mod tests {
         const NONE: &str = "/dev/null";
         if std::env::var_os(FILE).is_some_and(|file| file == NONE) {
             let _ = rustls::crypto::ring::default_provider().install_default();
-            assert!(reqwest::Client::builder().build().is_err(), "it has some");
+            assert!(reqwest::Client::builder().build().is_err(), "the system still has CA certificates");
             http_client(&Trust::Machine).expect("a client");
             return;
         }
-        // Again, in a process that finds none.
-        let name = "agent::tests::a_machine_without_authorities_speaks_plain_http";
+        // Run this test again in a process that finds no CA certificates.
+        let name = "agent::tests::client_builds_without_system_certificates";
         let mut again = std::process::Command::new(std::env::current_exe().expect("this test"));
         again.args(["--exact", name]).env(FILE, NONE).env_remove("SSL_CERT_DIR");
         let output = again.output().expect("it runs");

@@ -1,5 +1,5 @@
-//! From packets of legs, and frames of recordings, to items for the application: the stitch and the splice, with wall
-//! times and the bytes of frames. No I/O.
+//! Turns RTP packets from legs and frames from recordings into items for the application. It combines the stitch (live
+//! legs) with the splice (recordings), and adds capture times and frame data. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,73 +19,76 @@ use crate::playback;
 use crate::resume::{HandedOver, Live, Out, Splice};
 use crate::wall::{self, WallClock};
 
-/// A frame of before this life can have a later time than its beginning: by another node's clock, and by the order of
-/// B-frames, whose time is that of their showing.
+/// A frame from before this run can appear to be up to this much newer than the start of the run. Node clocks differ,
+/// and B-frames carry presentation times.
 const CLOCKS_APART: Duration = Duration::from_millis(500);
 
-/// A camera that was away for longer was off: there were no frames to miss. Time in which no server was there to say so does not count.
+/// If a camera is absent for longer than this, it is assumed to have been off, so no frames count as missed. Time
+/// during which no server responded is excluded.
 const LONGEST_CRASH: Duration = Duration::from_secs(30);
 
-/// Frames that may wait for a recording, and no more bytes than `budget` allows. Beyond, they are skipped where it has them, and else
-/// go on without it.
+/// The maximum number of live frames held while a recording is read. `budget` also limits their size. Above either
+/// limit, the frames are skipped if the recording has them, and otherwise the recording is abandoned.
 const MOST_HELD: usize = 4096;
 
-/// Closed legs whose parameter sets are kept.
+/// The number of closed legs whose parameter sets are kept.
 const LEGS_REMEMBERED: usize = 4;
 
-/// An application that is behind reads frames this late at most: its server keeps no more.
+/// The maximum age of a live frame that a slow application can read, because the server buffers no more than this.
 const LONGEST_UNREAD: Duration = Duration::from_secs(120);
 
 pub(crate) struct Assembly {
-    /// Zero of every `now` given here.
+    /// The origin of all `now` arguments.
     started: Instant,
     tracks: Vec<Track>,
-    /// Frames carry their RTP packets.
+    /// True if frames carry their RTP packets.
     rtp_packets: bool,
     stitch: Stitch,
-    /// How long nothing was read. For the stitch, which draws conclusions from silence, that time did not pass.
+    /// The total time for which reading was paused. It is subtracted from the stitch's clock, because the stitch treats
+    /// silence as meaningful.
     unread: Duration,
-    /// The stitch's clock never runs backwards.
+    /// The last time passed to the stitch, which keeps its clock monotonic.
     stitch_now: Duration,
     clocks: Vec<WallClock<LegKey>>,
-    /// Of the watched track, when the last frame whose time is known was taken, by its RTP time.
+    /// The RTP timestamp and capture time of the last frame on the watched track whose capture time is known.
     taken: Option<(i64, SystemTime)>,
-    /// Of each leg that is open, or among `closed`, the parameter sets of each track: a camera that comes back may have others.
+    /// The parameter sets per track for each open or recently closed leg. They can differ after a camera reconnects.
     parameters: Vec<(LegKey, Vec<Bytes>)>,
-    /// The legs that were closed last, oldest first.
+    /// The most recently closed legs, oldest first.
     closed: VecDeque<LegKey>,
-    /// The first video track, or the first track where there is none.
+    /// The index of the watched track: the first video track, or the first track if there is no video.
     watched: usize,
     pace: Pace,
-    /// Of the watched track. Whatever makes it give frames goes through the assembly, which fetches them.
+    /// Joins recordings to the watched track. Call methods that produce frames only through the assembly, which
+    /// collects the output.
     pub splice: Splice<Frame>,
-    /// There are recordings or checkpoints. Without, frames go past the splice, which stays empty, and need no hash.
+    /// True if recordings or checkpoints are in use. Otherwise frames bypass the splice and need no hash.
     is_spliced: bool,
-    /// Handovers without proof, as last told.
+    /// The last reported number of unproven handovers.
     unproven: u64,
-    /// The same when the present handover began, or a leg was lost.
+    /// The value of `unproven` when the current handover or outage began.
     unproven_before: u64,
-    /// Since then: how long no server answered that could have had the stream, and up to when that is known.
+    /// How long no server responded during the current outage. `tried` is the time up to which this has been counted.
     unserved: Duration,
     tried: Duration,
-    /// Frames that passed meanwhile, where no recording gave them back.
+    /// The total number of frames missed during outages and not recovered from a recording.
     missed_frames: u64,
     recordings: bool,
-    /// Where frames are noted for checkpoints.
+    /// Records delivered frames for checkpoints.
     ledger: Option<Arc<Ledger>>,
-    /// Frames taken before this, since 1970, were there before this life of the worker.
+    /// The Unix time at which this run resumed from a checkpoint. An earlier run may have processed older frames.
     born: Option<Duration>,
     /// Items for the application, in order.
     out: VecDeque<Item>,
-    /// Bytes of the frames among them.
+    /// The total size of the frames in `out`.
     out_bytes: usize,
-    /// For these, and for live frames that wait for a recording.
+    /// The memory budget for `out` and for live frames held while a recording is read.
     share: Share,
-    /// It holds as much as it may.
+    /// True if the memory budget is exhausted.
     is_full: bool,
-    /// Legs that the stitch has covered since these were last taken.
+    /// The legs that the stitch has reported as covered. The session drains this list.
     pub covered: Vec<LegKey>,
-    /// Frames of the watched track so far.
+    /// The number of frames delivered on the watched track.
     pub watched_frames: u64,
 }
 
@@ -140,7 +143,7 @@ impl Assembly {
         &self.tracks
     }
 
-    /// `described` are the stream's tracks as this leg's server has them.
+    /// Registers a leg. `described` holds the tracks as this leg's server describes them.
     pub(crate) fn open_leg(&mut self, now: Duration, described: &[Track]) -> LegKey {
         let now = self.stitch_time(now);
         let leg = self.stitch.open_leg(now);
@@ -168,7 +171,8 @@ impl Assembly {
         self.stitch.close_leg(now, leg);
         self.collect();
         self.clocks.iter_mut().for_each(|clock| clock.forget(&leg));
-        // What a closed leg brought may still wait in the stitch, and recordings want the last one's.
+        // Keep the parameter sets for now. The leg's units may still be queued in the stitch, and recorded frames use
+        // the newest leg's sets.
         self.closed.push_back(leg);
         if self.closed.len() > LEGS_REMEMBERED {
             let oldest = self.closed.pop_front();
@@ -183,7 +187,7 @@ impl Assembly {
         self.collect();
     }
 
-    /// No leg was read for so long, up to now: they were not silent, nobody listened.
+    /// Records that reading was paused for `time`, so that the stitch does not mistake the pause for silence.
     pub(crate) fn not_read_for(&mut self, time: Duration) {
         self.unread += time;
     }
@@ -193,25 +197,25 @@ impl Assembly {
         self.stitch_now
     }
 
-    /// The next item for the application.
+    /// Removes and returns the next item for the application.
     pub(crate) fn take(&mut self) -> Option<Item> {
         let item = self.out.pop_front()?;
         self.out_bytes -= size(&item);
         Some(item)
     }
 
-    /// Takes back what [`Assembly::take`] gave.
+    /// Returns an item from [`Assembly::take`] to the front of the queue.
     pub(crate) fn put_back(&mut self, item: Item) {
         self.out_bytes += size(&item);
         self.out.push_front(item);
     }
 
-    /// Items that wait.
+    /// Returns the number of queued items.
     pub(crate) fn waiting(&self) -> usize {
         self.out.len()
     }
 
-    /// No more may wait.
+    /// Returns whether the memory budget is exhausted.
     pub(crate) const fn is_full(&self) -> bool {
         self.is_full
     }
@@ -222,7 +226,8 @@ impl Assembly {
         self.pace.begin();
     }
 
-    /// No leg came of what was tried until now. `may_be_off`: perhaps since nobody publishes the stream.
+    /// Records a failed attempt to open a leg. `may_be_off` is true if the failure suggests that the stream is not
+    /// published.
     pub(crate) fn tried_in_vain(&mut self, now: Duration, may_be_off: bool) {
         let passed = now.saturating_sub(std::mem::replace(&mut self.tried, now));
         if !may_be_off {
@@ -234,18 +239,18 @@ impl Assembly {
         self.pace.end()
     }
 
-    /// Usual time between two pictures; zero before the second one.
+    /// Returns the typical frame interval, or zero before the second frame.
     pub(crate) fn interval(&self) -> Duration {
         self.pace.usual()
     }
 
-    /// Media time that no frame shows since the measuring began, and the frame interval before.
+    /// Returns the media time that is missing since measuring began, and the frame interval before that.
     pub(crate) fn missing(&self) -> (Duration, Duration) {
         self.pace.missing()
     }
 
-    /// Counts what a handover without proof has cost, by the frames' own times: no packet number tells it, since each connection
-    /// to a camera has numbers of its own.
+    /// Estimates from frame timestamps how many frames an unproven handover lost. Sequence numbers cannot be used,
+    /// because each connection to a camera has its own.
     pub(crate) fn count_missed(&mut self) {
         let (missing, interval) = self.missing();
         let frames = missing.as_micros().checked_div(interval.as_micros()).unwrap_or(0);
@@ -258,7 +263,7 @@ impl Assembly {
         self.tracks.get(self.watched).map_or(1, |track| track.clock_rate.max(1))
     }
 
-    /// A frame of the watched track is handed over.
+    /// Updates the frame count and pacing for a frame delivered on the watched track.
     fn show(&mut self, time: i64) {
         let clock = i128::from(self.watched_rate());
         self.watched_frames += 1;
@@ -266,7 +271,8 @@ impl Assembly {
         self.pace.frame(self.started.elapsed());
     }
 
-    /// None ever falls: a gap counts as a loss once no recording fills it, and a frame once it goes out.
+    /// Returns the counters, which never decrease. A gap counts as lost only when no recording can fill it, and a frame
+    /// counts only when it is delivered.
     pub(crate) fn counters(&self) -> StitchCounters {
         let counted = self.stitch.counters();
         let Splice { replayed, given_before, repaired_packets, .. } = self.splice;
@@ -282,7 +288,8 @@ impl Assembly {
         }
     }
 
-    /// A switch is undecided a little before the stitch counts it, so the figure is kept.
+    /// Updates `unproven` monotonically. The splice marks a switch as undecided slightly before the stitch counts it,
+    /// so the raw difference can briefly drop.
     fn note_unproven(&mut self) {
         let made_up_for = self.splice.repaired_switches + self.splice.undecided().switches;
         let counted = self.stitch.counters().unproven_handovers;
@@ -338,19 +345,19 @@ impl Assembly {
         self.weigh();
     }
 
-    /// Keeps what waits within bounds.
+    /// Enforces the limits on queued and held frames.
     fn weigh(&mut self) {
         let held: usize = self.splice.held_frames().map(|frame| frame.data.len()).sum();
         self.is_full = !self.share.hold(self.out_bytes + held);
-        // What waits for the application goes as that takes it.
+        // Frames queued for the application are freed as it reads them, so act only if held frames dominate.
         let is_too_much = self.is_full && held >= self.out_bytes;
         if !self.is_spliced || !is_too_much && self.splice.held() <= MOST_HELD {
             return;
         }
         if self.splice.skip_live() {
-            tracing::debug!("too many live frames wait for the recording, which has them, too: they are skipped");
+            tracing::debug!("too many live frames are waiting for the recording; skipping them because the recording has them");
         } else {
-            tracing::warn!("too many live frames wait for the recording; they go on without it");
+            tracing::warn!("too many live frames are waiting for the recording; continuing without the recording");
             self.splice.abandon();
         }
     }
@@ -360,18 +367,19 @@ impl Assembly {
         self.out.push_back(Item::Frame(frame));
     }
 
-    /// Whether an earlier life may have had a frame of this time.
+    /// Returns whether an earlier run may have processed a frame with this capture time.
     fn may_be_known(&self, wall: impl FnOnce() -> Duration) -> bool {
         self.born.is_some_and(|born| wall() < born + CLOCKS_APART)
     }
 
-    /// What the splice has for the application.
+    /// Moves the splice's output to the application's queue.
     fn give(&mut self) {
         self.note_unproven();
         while let Some(out) = self.splice.poll() {
             let frame = match out {
                 Out::Live { known, frame } => {
-                    // What was read before says it of a camera that has only now been opened again.
+                    // A newly opened leg has no sender report yet, so extrapolate the capture time from an earlier
+                    // frame.
                     let wall = frame.wall.or_else(|| wall::at(self.taken?, known.time, self.watched_rate()));
                     Frame { rtp_time: known.time, wall, entry: self.note(known), ..frame }
                 }
@@ -400,25 +408,26 @@ impl Assembly {
         self.ledger.as_ref().map(|ledger| ledger.note(known))
     }
 
-    /// For the recording's reader; `None` when there is nothing to be had.
+    /// Returns the track to request from recordings, or `None` if recordings cannot be used.
     pub(crate) fn wanted(&self) -> Option<playback::Wanted> {
         let track = self.tracks.get(self.watched).filter(|track| self.recordings && track.codec != Codec::Other)?;
         let (codec, clock_rate) = (track.codec, track.clock_rate);
         Some(playback::Wanted { codec, clock_rate, cut: self.rtp_packets, in_vain: false })
     }
 
-    /// Goes on after these frames, of an earlier life: a recording gives what came since, and live frames wait for it.
+    /// Resumes after `tail`, the last frames that an earlier run processed. Live frames are held until the recording
+    /// has filled the gap.
     pub(crate) fn resume(&mut self, tail: Vec<HandedOver>) {
         self.taken = tail.last().and_then(|last| Some((last.time, UNIX_EPOCH.checked_add(last.wall)?)));
         self.splice.resume(tail);
         self.born = Some(wall_now());
     }
 
-    /// The next frame of the recording.
+    /// Adds the next frame from the recording.
     pub(crate) fn recorded(&mut self, mut unit: playback::Unit) {
         let Some(track) = self.tracks.get(self.watched) else { return };
         let (packets, keyframe) = (std::mem::take(&mut unit.frame), unit.keyframe);
-        // A recording has its parameter sets in it; where not, those that the camera has now are the best guess.
+        // Recordings normally contain parameter sets. If not, the camera's current ones are the best guess.
         let mut sets = self.parameters.last().and_then(|(_, sets)| sets.get(self.watched)).cloned().unwrap_or_default();
         let (data, parameter_sets) = frame::data(&packets, keyframe, track.codec, &mut sets, self.rtp_packets);
         let packets = self.rtp_packets.then(|| Arc::new(packets));
@@ -427,26 +436,26 @@ impl Assembly {
         self.give();
     }
 
-    /// The recording has given all that there is so far: live frames follow soon.
+    /// Reports that the recording has no more frames for now, so live frames will follow soon.
     pub(crate) fn caught_up(&mut self) {
         self.splice.caught_up();
         self.give();
     }
 
-    /// The recording will not give what is missing.
+    /// Stops waiting for the recording to fill the gap.
     pub(crate) fn abandon(&mut self) {
         self.splice.abandon();
         self.give();
     }
 
-    /// How far the application is behind the camera, while frames come from a recording.
+    /// Returns how far the application is behind the camera while frames come from a recording.
     pub(crate) fn backlog(&self) -> Duration {
         self.splice.backlog(wall_now())
     }
 }
 
-/// When a live frame was taken. What was reported is believed as far as it explains why the frame is read only now; a clock
-/// may be wrong by any time.
+/// Returns the capture time of a live frame. The reported time is used only if it is plausible, because a camera's
+/// clock can be arbitrarily wrong.
 fn taken(reported: Option<SystemTime>, now: Duration) -> Duration {
     let reported = reported.and_then(|wall| wall.duration_since(UNIX_EPOCH).ok());
     reported.filter(|wall| *wall <= now && now - *wall <= LONGEST_UNREAD).unwrap_or(now)

@@ -1,21 +1,22 @@
-//! Bytes of frames that wait, for slow applications or for recordings. A stream may always hold some, so that none is held up by
-//! another; what it holds beyond comes out of one store for the whole process: first come, first served.
+//! Limits the memory used by frames that wait for a slow application or for a recording. Each stream has a guaranteed
+//! allowance, so that no stream can starve another. Anything above that comes from a process-wide pool, first come,
+//! first served.
 
 use std::cmp::Ordering::{Equal, Greater, Less};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Seconds of most cameras.
+/// The guaranteed allowance per stream, in bytes. This is several seconds of video for most cameras.
 pub(crate) const OWN: usize = 4 << 20;
 
 const COMMON: usize = 64 << 20;
 
 static OF_PROCESS: Budget = Budget::new(COMMON);
 
-/// What is left of the store.
+/// The number of bytes left in the shared pool.
 #[derive(Debug)]
 pub(crate) struct Budget(AtomicUsize);
 
-/// What a stream has of it; given back when dropped.
+/// One stream's reservation from the shared pool. Dropping it releases the bytes.
 #[derive(Debug)]
 pub(crate) struct Share {
     budget: &'static Budget,
@@ -37,7 +38,7 @@ impl Share {
         Self { budget, taken: 0 }
     }
 
-    /// The stream holds so many bytes now. False when that is more than it may: it keeps the share that it had.
+    /// Sets the stream's usage to `bytes`. Returns false and keeps the previous reservation if the pool is too small.
     pub(crate) fn hold(&mut self, bytes: usize) -> bool {
         let wanted = bytes.saturating_sub(OWN);
         let left = &self.budget.0;
@@ -77,6 +78,6 @@ mod tests {
         assert!(!third.hold(OWN + 1) && !second.hold(OWN + 31) && third.hold(OWN));
         assert!(first.hold(OWN + 60) && third.hold(OWN + 10) && !second.hold(OWN + 31));
         drop(streams);
-        assert!(Share::of(&BUDGET).hold(OWN + 100), "all of it is there again");
+        assert!(Share::of(&BUDGET).hold(OWN + 100), "dropping the shares refills the pool");
     }
 }

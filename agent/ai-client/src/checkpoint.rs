@@ -1,8 +1,9 @@
-//! Checkpoints: claimed and read before a stream is opened, written while it runs.
+//! Checkpoints let a worker resume after a restart. A checkpoint is read before the stream opens, claimed once it is
+//! open, and written while it runs.
 //!
 //! ```text
-//!   record in Redis: can it be read? then the claim (an epoch higher than every earlier copy's)  --> the record, or none
-//!   journal on disk (with Redis away, or when it is ahead)                                       --'
+//!   record in Redis (claimed with an epoch higher than that of any earlier instance) --> the record, or none
+//!   journal on disk (used if Redis is unreachable or has an older checkpoint)        --'
 //!   frame.done() ... every N frames or T seconds --> journal, then Redis: 'written', or 'superseded' -> the stream ends
 //! ```
 
@@ -26,33 +27,33 @@ use crate::ledger::Ledger;
 use crate::resume::HandedOver;
 use crate::shared_redis::SharedRedis;
 
-/// At the start, before the journal has to do.
+/// How long to retry Redis at startup before falling back to the journal.
 const CLAIM_WITHIN: Duration = Duration::from_secs(3);
 
-/// The disk gets this long for a small file; Redis waits for it so long at most.
+/// The timeout for a journal operation. It bounds how long a slow disk can delay the write to Redis.
 const JOURNAL_WITHIN: Duration = Duration::from_secs(1);
 
-/// Agents write to Redis each second, and come back to one that was away within two.
+/// How long to wait for agents to register in Redis. They write every second and reconnect within two seconds.
 const AGENTS_WITHIN: Duration = Duration::from_secs(3);
 
-/// After a failure.
+/// The delay before retrying a failed write to Redis.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// A second copy is noticed within this time, also while no frame is finished with.
+/// How often to check for a second instance of this worker, even if no frames are being processed.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// When frames count as finished with, and how often that is written.
+/// Controls when frames count as processed and how often the checkpoint is written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoints {
-    /// Only [`crate::Frame::done`] finishes a frame. Otherwise a frame counts as finished with once the next item is asked for,
-    /// and the last one when the stream is closed.
+    /// If true, only [`crate::Frame::done`] marks a frame as processed. Otherwise, requesting the next item or closing
+    /// the stream does.
     pub explicit: bool,
-    /// Written when so many frames were finished with since the last time (25) ...
+    /// Write the checkpoint after this many processed frames. Default: 25.
     pub every_frames: u64,
-    /// ... or one was, and so much time has passed (1 s).
+    /// Also write the checkpoint after this much time, if any frame was processed. Default: 1 s.
     pub every: Duration,
-    /// Folder of the journal, a small file for each worker and stream (none): a worker that starts again while Redis is away
-    /// goes on from it, and one whose Redis was away at its end loses no checkpoint.
+    /// The directory for the journal, which is one small file per worker and stream. With a journal, a worker can stop
+    /// or restart during a Redis outage without losing its checkpoint. Default: none.
     pub journal: Option<PathBuf>,
 }
 
@@ -63,37 +64,40 @@ impl Default for Checkpoints {
 }
 
 impl Checkpoints {
-    /// Only [`crate::Frame::done`] finishes a frame.
+    /// Returns the default settings with `explicit` enabled, so that only [`crate::Frame::done`] marks a frame as
+    /// processed.
     #[must_use]
     pub fn explicit() -> Self {
         Self { explicit: true, ..Self::default() }
     }
 }
 
-/// Where a stream with checkpoints began: [`crate::Stream::start`].
+/// The position at which a stream started. See [`crate::Stream::start`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
-    /// Without checkpoints, or for the first time: at the live end.
+    /// The stream started live, because checkpoints are off or none exists yet.
     Live,
-    /// After the last frame finished with; the next frame is the one after it, or a discontinuity says what is missing.
+    /// The stream resumed from a checkpoint. The next item is the frame after the last processed frame, or a
+    /// discontinuity.
     Resumed {
-        /// Frames finished with in the earlier lives.
+        /// The number of frames processed by earlier runs.
         done: u64,
-        /// [`crate::Frame::rtp_time`] of the last of them.
+        /// [`crate::Frame::rtp_time`] of the last processed frame.
         after: i64,
-        /// When it was taken.
+        /// The capture time of the last processed frame.
         at: SystemTime,
     },
-    /// At the live end, since it cannot be known whether there was a checkpoint: Redis is away, or has lost everything, and the
-    /// journal has none.
+    /// The stream started live, but a checkpoint may exist. Redis is unreachable or has lost its data, and the journal
+    /// has no checkpoint.
     Unknown { why: String },
 }
 
-/// Why a stream with checkpoints cannot be opened, or has ended.
+/// A checkpoint failure that prevents a stream from opening or ends it.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
     #[error(
-        "checkpoint {place} cannot be used: {why}. Nothing was changed; repair it, or remove it to begin at the live end"
+        "checkpoint {place} cannot be used: {why}. Nothing was changed. Repair it, or remove it to start \
+         from the live stream"
     )]
     Invalid {
         place: String,
@@ -102,18 +106,19 @@ pub enum CheckpointError {
     },
     #[error("the journal cannot be used")]
     Journal(#[from] JournalError),
-    /// Its writes are refused from now on.
-    #[error("another copy of worker {worker} reads {stream} since (epoch {epoch}, this one had {own}); this one ends")]
+    /// Another instance with the same worker name has claimed the checkpoint, so this instance can no longer write it.
+    #[error("another instance of worker {worker} has taken over {stream} (epoch {epoch}, this instance had {own}); \
+     stopping")]
     Superseded { worker: WorkerId, stream: StreamName, epoch: u64, own: u64 },
 }
 
-/// What the session of a stream with checkpoints has beside.
+/// The extra state that a session needs when checkpoints are enabled.
 pub(crate) struct Resuming {
-    /// Where frames are noted.
+    /// Records delivered frames.
     pub ledger: Arc<Ledger>,
-    /// The last frames that an earlier life finished with; none for the first one.
+    /// The last frames that an earlier run processed. Empty on the first run.
     pub tail: Vec<HandedOver>,
-    /// Told when another copy of the worker has taken over.
+    /// Receives an error when another instance of the worker takes over.
     pub superseded: oneshot::Receiver<CheckpointError>,
 }
 
@@ -123,26 +128,27 @@ pub(crate) struct Store {
     rules: Checkpoints,
     key: String,
     holder: String,
-    /// Who had it when this run read it: that one began before, whatever Redis's clock says.
+    /// The holder of the checkpoint when this run read it. That holder started earlier, whatever Redis's clock says.
     before: String,
-    /// 0 until it is claimed.
+    /// The epoch of this run's claim, or 0 before the claim.
     epoch: u64,
-    /// When this run began: of two copies the one that began last goes on, whichever claims last.
+    /// The start time of this run. Of two instances, the one that started later wins, regardless of which claims last.
     began: Instant,
     journal: Option<Arc<Journal>>,
-    /// A write that the disk has not done in time: until it is over, there is no other.
+    /// A journal write that has timed out. No further writes start until it finishes.
     hangs: Option<JoinHandle<Result<Option<u64>, JournalError>>>,
-    /// Frames finished with in earlier lives.
+    /// The number of frames processed by earlier runs.
     done_before: u64,
     ledger: Arc<Ledger>,
-    /// Frames of the earlier life that are in the ledger too, and counted in `done_before`.
+    /// The number of frames from the earlier run that were loaded into the ledger. `done_before` already includes them.
     resumed: u64,
-    /// Tells the session that another copy has taken over.
+    /// Notifies the session that another instance has taken over.
     superseded: oneshot::Sender<CheckpointError>,
 }
 
 impl Store {
-    /// Reads the checkpoint. It is claimed once the stream is open: a copy that never gets there takes it from nobody.
+    /// Reads the checkpoint without claiming it. The claim happens once the stream is open, so an instance that fails
+    /// to open does not displace a running one.
     pub(crate) async fn open(
         settings: &CheckedConfig,
         rules: Checkpoints,
@@ -172,7 +178,7 @@ impl Store {
         };
         let (found, known) = match (store.read_at_start().await?, page) {
             (Ok((in_redis, written)), page) => {
-                // Where another copy has written since the journal was, what that did counts.
+                // Ignore the journal if another instance has written to Redis under a newer epoch.
                 let page = page.filter(|page| page.epoch >= written).map(|page| page.checkpoint);
                 match latest(in_redis, page) {
                     None => (None, store.lost().await),
@@ -190,7 +196,7 @@ impl Store {
                 Start::Resumed { done: checkpoint.done, after: last.0, at: at.unwrap_or(SystemTime::UNIX_EPOCH) }
             }
             (None, Some(why)) if settings.redis.is_some() => {
-                tracing::warn!(why, "no checkpoint can be read; the stream begins at the live end");
+                tracing::warn!(why, "cannot read a checkpoint; starting from the live stream");
                 Start::Unknown { why }
             }
             (None, _) => Start::Live,
@@ -207,7 +213,8 @@ impl Store {
         Ok((store, start, Resuming { ledger, tail, superseded }))
     }
 
-    /// The record, and the epoch it was written under. The inner error is why Redis did not answer.
+    /// Reads the checkpoint from Redis, along with the epoch under which it was written. The inner error means that
+    /// Redis was unavailable.
     async fn read_at_start(&mut self) -> Result<Result<(Option<Checkpoint>, u64), String>, CheckpointError> {
         let Some(redis) = &self.settings.redis else { return Ok(Err("no Redis is configured".to_owned())) };
         let until = Instant::now() + CLAIM_WITHIN;
@@ -229,24 +236,25 @@ impl Store {
                 Err(why) => why.clone(),
             };
             if Instant::now() >= until {
-                return Ok(Err(format!("Redis is away: {why}")));
+                return Ok(Err(format!("Redis is unavailable: {why}")));
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 
-    /// Why there may have been a checkpoint, where there is none.
+    /// Called when there is no checkpoint. Returns an explanation if Redis has recently lost its data, which may have
+    /// included one.
     async fn lost(&self) -> Option<String> {
         let redis = self.settings.redis.as_ref()?;
-        // Agents write their nodes and what was lost in one step. Without nodes, they have not noticed yet, or none uses
-        // this Redis.
+        // Agents register their nodes and flag data loss in one step. If no nodes are registered, the agents have not
+        // noticed yet or do not use this Redis.
         let until = Instant::now() + AGENTS_WITHIN;
-        // A user of Redis who may not look there learns nothing.
+        // If the Redis user may not read these keys, assume that nothing was lost.
         while !redis.exists(self.settings.keys.nodes()).await.ok()? && Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let was_emptied = redis.exists(self.settings.keys.emptied()).await.ok()?;
-        was_emptied.then(|| "Redis has lost everything lately, perhaps a checkpoint of this worker, too".to_owned())
+        was_emptied.then(|| "Redis recently lost all its data, possibly including this worker's checkpoint".to_owned())
     }
 
     fn checked(&self, record: &str) -> Result<Option<Checkpoint>, CheckpointError> {
@@ -259,7 +267,8 @@ impl Store {
         }
     }
 
-    /// What `claim.lua` answers. To `look` changes nothing; `late` takes the checkpoint, unless a copy has it that began after this one.
+    /// Runs `claim.lua` and returns its reply. With `how` set to `look`, it only reads. With `late`, it claims the
+    /// checkpoint unless an instance that started later holds it.
     async fn claim(&self, redis: &SharedRedis, how: &str) -> Result<Vec<String>, String> {
         let known = self.journal.as_ref().map_or(0, |journal| journal.epoch());
         let script = redis::Script::new(include_str!("claim.lua"));
@@ -269,7 +278,7 @@ impl Store {
         redis.run(&call).await
     }
 
-    /// Claims the checkpoint, where that is not done. `Some` when another copy has it: its epoch.
+    /// Claims the checkpoint if that has not happened yet. If a newer instance holds it, returns that instance's epoch.
     async fn take(&mut self) -> Result<Option<u64>, String> {
         let Some(redis) = self.settings.redis.as_ref().filter(|_| self.epoch == 0) else { return Ok(None) };
         let answer = self.claim(redis, "late").await?;
@@ -283,9 +292,9 @@ impl Store {
         }
     }
 
-    /// `Some` when another copy has taken over: its epoch.
+    /// Writes the record to Redis. If another instance has taken over, returns that instance's epoch.
     async fn write(&mut self, record: &str) -> Result<Option<u64>, String> {
-        // Redis may have been away until now.
+        // The claim may still be pending if Redis was unreachable until now.
         if let Some(epoch) = self.take().await? {
             return Ok(Some(epoch));
         }
@@ -319,16 +328,16 @@ impl Store {
         }
     }
 
-    /// Writes checkpoints of this track until the sender of `stop` is dropped, then a last one.
+    /// Writes checkpoints for `track` until the sender of `stop` is dropped, and then writes a final one.
     pub(crate) async fn run(mut self, track: Track, stop: watch::Receiver<()>) {
         if let Err(error) = self.keep(&track, stop).await {
             let _ = self.superseded.send(error);
         }
     }
 
-    /// The error is that another copy has taken over.
+    /// The write loop. It fails only if another instance has taken over.
     async fn keep(&mut self, track: &Track, mut stop: watch::Receiver<()>) -> Result<(), CheckpointError> {
-        // So that the copy before ends now, and not with the first frame that is finished with here.
+        // Claim immediately, so that the previous instance stops without waiting for this run's first checkpoint.
         if let Ok(Some(epoch)) = self.take().await {
             return Err(self.superseded_by(epoch, self.epoch));
         }
@@ -346,7 +355,7 @@ impl Store {
                 last = Instant::now();
                 noted = done;
                 if frames.is_empty() {
-                    tracing::warn!("a frame was finished with so late that it can be no checkpoint");
+                    tracing::warn!("a frame was marked as done too late to be used as a checkpoint");
                 } else {
                     let checkpoint = self.checkpoint(track, self.done_before + (done - self.resumed), &frames);
                     record = serde_json::to_string(&checkpoint).ok();
@@ -357,13 +366,13 @@ impl Store {
             if let (true, false, Some(journal)) = (look, has_redis, self.journal.clone()) {
                 looked = Instant::now();
                 let began = journal.began();
-                // A disk that hangs tells of nobody.
+                // If the disk does not respond, assume that there is no other instance.
                 let later = tokio::task::spawn_blocking(move || journal.later_copy());
                 if let Ok(Ok(Some(later))) = tokio::time::timeout(JOURNAL_WITHIN, later).await {
                     return Err(self.superseded_by(later, began));
                 }
             }
-            // The last one is tried whenever the one before failed.
+            // The final write ignores the retry delay.
             let may = has_redis && (Instant::now() >= redis_from || stopping);
             if let Some(text) = record.as_ref().filter(|_| (noted > written || look) && may) {
                 match self.write(text).await {
@@ -371,7 +380,7 @@ impl Store {
                         written = noted;
                         looked = Instant::now();
                         if std::mem::take(&mut complained) {
-                            tracing::info!(worker = %self.settings.worker, "Redis has the checkpoint again");
+                            tracing::info!(worker = %self.settings.worker, "writing checkpoints to Redis works again");
                         }
                     }
                     Ok(Some(epoch)) => {
@@ -404,26 +413,27 @@ impl Store {
     fn complain(&self, problem: &str, at_the_end: bool) {
         let (worker, stream) = (&self.settings.worker, &self.settings.stream);
         match (at_the_end, self.journal.is_some()) {
-            (false, true) => tracing::warn!(%worker, %stream, %problem, "Redis takes no checkpoint; the journal does"),
+            (false, true) => tracing::warn!(%worker, %stream, %problem, "cannot write the checkpoint to Redis; using the journal only"),
             (false, false) => tracing::warn!(
                 %worker, %stream, %problem,
-                "Redis takes no checkpoint; a worker that ends before it is back goes on from the one before, unless \
-                 Checkpoints.journal is set"
+                "cannot write the checkpoint to Redis; if the worker stops now, it will resume from an \
+                 older checkpoint (set Checkpoints.journal to avoid this)"
             ),
-            (true, true) => tracing::warn!(%worker, %stream, %problem, "the last checkpoint is in the journal only"),
+            (true, true) => tracing::warn!(%worker, %stream, %problem, "the final checkpoint is in the journal only"),
             (true, false) => tracing::warn!(
                 %worker, %stream, %problem,
-                "the last checkpoint is lost: the frames since the one before come again; set Checkpoints.journal"
+                "the final checkpoint is lost, so frames since the previous one will be delivered again; \
+                 set Checkpoints.journal"
             ),
         }
     }
 
-    /// On disk first, unless the disk hangs. Written on a thread of its own, since a slow disk would
-    /// hold up all streams of this one.
+    /// Writes the checkpoint to the journal, unless an earlier write is stalled. The write runs on a blocking thread,
+    /// because a slow disk would otherwise stall other streams.
     async fn journal(&mut self, checkpoint: Checkpoint) -> Result<(), CheckpointError> {
         let Some(journal) = self.journal.clone() else { return Ok(()) };
         if self.hangs.take_if(|write| write.is_finished()).is_some() {
-            tracing::info!("the journal's disk takes writes again");
+            tracing::info!("the journal's disk is responding again");
         }
         if self.hangs.is_some() {
             return Ok(());
@@ -433,11 +443,11 @@ impl Store {
         match tokio::time::timeout(JOURNAL_WITHIN, &mut write).await {
             Ok(Ok(Ok(Some(later)))) => return Err(self.superseded_by(later, began)),
             Ok(Ok(Err(error))) => {
-                tracing::warn!(error = with_causes(&error), "the journal cannot be written");
+                tracing::warn!(error = with_causes(&error), "cannot write the journal");
             }
             Ok(_) => {}
             Err(_) => {
-                tracing::warn!("the journal's disk hangs; checkpoints are in Redis only until it does not");
+                tracing::warn!("the journal's disk is not responding; writing checkpoints to Redis only until it recovers");
                 self.hangs = Some(write);
             }
         }
@@ -445,7 +455,7 @@ impl Store {
     }
 }
 
-/// Elsewhere: a disk that hangs holds up no other stream.
+/// Opens and reads the journal on a blocking thread, so that a stalled disk does not delay other streams.
 async fn in_journal(folder: PathBuf, settings: &CheckedConfig) -> Result<(Journal, Option<Page>), JournalError> {
     let (worker, stream, path) = (settings.worker.clone(), settings.stream.clone(), folder.clone());
     let opened = tokio::task::spawn_blocking(move || {
@@ -457,10 +467,10 @@ async fn in_journal(folder: PathBuf, settings: &CheckedConfig) -> Result<(Journa
 }
 
 fn odd(answer: &[String]) -> String {
-    format!("an answer that makes no sense: {answer:?}")
+    format!("unexpected reply from Redis: {answer:?}")
 }
 
-/// The one that is further.
+/// Returns the checkpoint that has progressed further.
 fn latest(a: Option<Checkpoint>, b: Option<Checkpoint>) -> Option<Checkpoint> {
     a.into_iter().chain(b).max_by_key(|checkpoint| (checkpoint.done, checkpoint.updated))
 }

@@ -1,20 +1,23 @@
--- Claim of a worker on a stream's checkpoint: of several copies the one that began last may write.
+-- Claims a stream's checkpoint for a worker. If several instances of the worker run, the one that started last may write.
 --
--- KEYS  1 checkpoint of this worker and stream, a hash: epoch, holder, record, written (the epoch of whoever wrote the
---       record), began (ms, by Redis's clock)
--- ARGV  holder (a run's own random name), epoch that this run knows of (0: none), how long ago it began (ms), 'late', or
---       'look' to change nothing, keep for (ms), the holder that this run found at its start (or ''): that one began before,
---       also where Redis's clock was put back since
--- Returns {'claimed', epoch, record or '', written}, {'found', record or '', written, holder or ''} to who looks,
---       {'later', epoch} when another copy began after this one, or {'damaged', what}
+-- KEYS  1 the checkpoint of this worker and stream, a hash with the fields epoch, holder, record, written (the epoch
+--         under which the record was written) and began (the holder's start time in ms, by Redis's clock)
+-- ARGV  1 holder: a random name for this run
+--       2 the highest epoch that this run knows of, or 0
+--       3 the age of this run (ms)
+--       4 'late' to claim, or 'look' to read only
+--       5 the key's time to live (ms)
+--       6 the holder that this run found at startup, or ''. That holder counts as older even if Redis's clock went back.
+-- Returns {'claimed', epoch, record or '', written}, {'found', record or '', written, holder or ''} for 'look',
+--       {'later', epoch} if another instance started after this one, or {'damaged', reason}
 --
--- Asked again by the holder (its answer was lost, or the connection), nothing changes.
+-- The script is idempotent, so the holder can retry after a lost reply or connection.
 
 local kind = redis.call('TYPE', KEYS[1]).ok
-if kind ~= 'none' and kind ~= 'hash' then return { 'damaged', 'a ' .. kind .. ' where a hash should be' } end
+if kind ~= 'none' and kind ~= 'hash' then return { 'damaged', 'expected a hash, found a ' .. kind } end
 local held = redis.call('HMGET', KEYS[1], 'epoch', 'holder', 'record', 'written')
 local epoch = tonumber(held[1] or '0')
-if not epoch then return { 'damaged', 'its epoch is no number' } end
+if not epoch then return { 'damaged', 'its epoch is not a number' } end
 if kind == 'hash' and not held[1] then return { 'damaged', 'it has no epoch' } end
 local written = held[4] or held[3] and held[1] or '0'
 if ARGV[4] == 'look' then return { 'found', held[3] or '', written, held[2] or '' } end
@@ -25,7 +28,7 @@ if held[2] ~= ARGV[1] and held[2] ~= ARGV[6] and other and other > began then
     return { 'later', string.format('%.0f', epoch) }
 end
 if held[2] ~= ARGV[1] then
-    -- Redis may have lost its last writes: never give an epoch again that was known to be used.
+    -- Redis may have lost recent writes, so never reuse an epoch that the worker knows was used.
     epoch = math.max(epoch, tonumber(ARGV[2])) + 1
     redis.call('HSET', KEYS[1], 'epoch', string.format('%.0f', epoch), 'holder', ARGV[1],
         'began', string.format('%.0f', began))

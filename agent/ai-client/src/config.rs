@@ -1,4 +1,4 @@
-//! What a stream needs to be opened, and its checking.
+//! The configuration of a stream, and its validation.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,28 +16,29 @@ use crate::shared_redis::SharedRedis;
 use crate::tls::Tls;
 pub use crate::tls::Trust;
 
-/// Frames that may wait in the channel to the application; far more than memory holds of most cameras.
+/// The maximum value of [`StreamConfig::buffer`]. For most cameras, this many frames would not fit in memory anyway.
 pub(crate) const LARGEST_BUFFER: usize = 65_536;
 
-/// A busy machine may take so long to wake the application up.
+/// The minimum value of [`StreamConfig::latest`]. A busy machine can take this long to wake the application.
 const SHORTEST_LATEST: Duration = Duration::from_millis(100);
 
-/// How a worker reaches the nodes that a draining node names.
+/// How a worker connects to another node during a drain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Via {
-    /// By the node's own address; the stable URL only when every candidate fails.
+    /// Connect to the suggested nodes directly, and use the stable URL only if all of them fail.
     #[default]
     Direct,
-    /// Through the stable URL, which by then leads elsewhere: for workers that see only the load balancer.
+    /// Always connect through the stable URL, which no longer routes to the draining node. Use this if the worker can
+    /// reach only the load balancer.
     StableUrl,
 }
 
 /// User name and password for RTSP.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// Empty: as in the URL, if that has one.
+    /// The user name. If empty, the user name from the URL is used.
     pub user: String,
-    /// Or a JSON web token, with any user.
+    /// The password, or a JSON Web Token, which works with any user name.
     pub password: String,
 }
 
@@ -47,88 +48,96 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// What [`crate::Stream::open`] needs. Begin with [`StreamConfig::new`] and change fields as needed.
+/// The settings for [`crate::Stream::open`]. Start from [`StreamConfig::new`] and override fields as needed.
 #[derive(Clone)]
 pub struct StreamConfig {
-    /// The camera: its path on the servers, such as `cam1` or `site/cam1`.
+    /// The camera's path on the servers, such as `cam1` or `site/cam1`.
     pub stream: String,
-    /// This worker's own name, the same after a restart. Two processes must not share one.
+    /// This worker's name. It must be unique among running processes and stay the same across restarts.
     pub worker: String,
-    /// The stable URL without the stream: `rtsp://live.example:9554`. User and password may stand in it. With
-    /// `rtsps://` every leg goes through TLS: the addresses of nodes that the agents tell must then be those of their
+    /// The stable URL (usually the load balancer) without a path, such as `rtsp://live.example:9554`. It may include a
+    /// user and password. With `rtsps://`, every leg uses TLS, so the node addresses that agents advertise must be
     /// RTSPS ports too.
     pub url: String,
-    /// Name of the fleet, as in the agents' configuration.
+    /// The cluster name from the agents' configuration.
     pub cluster: String,
-    /// `redis://[user:password@]host:port`, or `rediss://` for TLS; any server of a cluster. Reports go through it
-    /// while it is there, and notices come through it while no agent answers.
+    /// The Redis URL: `redis://[user:password@]host:port`, or `rediss://` for TLS. For Redis Cluster, name any member.
+    /// Reports are sent through Redis while it is reachable, and notices are received through it while no agent
+    /// responds.
     pub redis: Option<String>,
-    /// PEM file of the authorities that may vouch for a server behind `rediss://` (none: those that this machine trusts); a
-    /// self-signed certificate is its own if it is marked `CA:FALSE`. Read again for each connection.
+    /// A PEM file of CA certificates to trust for `rediss://` instead of the system's. A self-signed server certificate
+    /// also works if it is marked `CA:FALSE`. The file is read for each connection.
     pub redis_authority: Option<PathBuf>,
-    /// `http://host:port` of some agents: notices come from one of them, and reports go there without
-    /// Redis. Of orders that come by Redis only those nodes count that one of these agents knows; without agents such orders lead
-    /// through the stable URL.
+    /// The `http://host:port` URLs of some agents. The worker receives notices from one of them, and sends reports to
+    /// them if Redis is unavailable.
+    ///
+    /// A move command that arrives through Redis is followed only to nodes that one of these agents confirms. Without
+    /// agents, the worker moves through the stable URL.
     pub agents: Vec<String>,
-    /// Bearer token for what is told to agents, and for `/v1/recordings` and `/v1/playback`.
+    /// The bearer token for reports to agents and for `/v1/recordings` and `/v1/playback`.
     pub worker_token: Option<String>,
     pub via: Via,
     pub credentials: Option<Credentials>,
-    /// File with the password alone, in the place of the one in `credentials` or `url`. Read again for each connection, so that it
-    /// may be renewed while a stream goes on: a JSON web token does not last.
+    /// A file that contains only the password. It overrides the password in `credentials` or `url`. The file is read
+    /// for each connection, so an expiring JSON Web Token can be renewed while the stream runs.
     pub password_file: Option<PathBuf>,
-    /// The same for `worker_token`.
+    /// A file that contains only the worker token. It overrides `worker_token` and is read for each request.
     pub worker_token_file: Option<PathBuf>,
-    /// Which servers are trusted behind `rtsps://`. [`Trust::Authorities`] count for `agents` behind `https://`, too.
+    /// The server certificates to trust for `rtsps://`. [`Trust::Authorities`] also applies to `https://` agents.
     pub trust: Trust,
-    /// Frames kept for an application that is behind, 1 to 65,536. When as many wait, reading pauses; the server then keeps some
-    /// (512 packets by MediaMTX's default) and throws away the rest, which comes from the recording, or else is told as lost.
+    /// How many frames (1 to 65,536) are queued for a slow application before reading pauses. The server then buffers a
+    /// little more (512 packets by default in MediaMTX) and drops the rest. Dropped frames are read from the recording
+    /// or reported as lost.
     pub buffer: usize,
-    /// Newest first, for an application that may be slower than its camera: frames are left out, so that what it gets is at
-    /// most so much older than the newest frame that came; 0.1 s or more (none: it gets every frame, however late). It goes on
-    /// at keyframes, which a decoder needs: below the time between two of them, it may have to wait for the next (not with
-    /// [`crate::Stream::next_to_decode`]).
-    /// [`crate::Frame::skipped`] tells how many are missing. Recordings are not read, and there are no checkpoints, since both bring
-    /// back what is old.
+    /// The maximum lag for an application that may be slower than its camera. The minimum is 0.1 s. With `None`, every
+    /// frame is delivered, however late.
+    ///
+    /// Frames that are older than this, relative to the newest frame, are skipped and counted in
+    /// [`crate::Frame::skipped`]. Delivery resumes at a keyframe. If the value is shorter than the keyframe interval,
+    /// the application may have to wait for the next keyframe, unless it uses [`crate::Stream::next_to_decode`].
+    ///
+    /// Recordings and checkpoints are not available in this mode, because both deliver old frames.
     pub latest: Option<Duration>,
-    /// Frames give their RTP packets ([`crate::Frame::packets`]), for who sends them on; no frame is put together then:
-    /// [`crate::Frame::data`] holds the payloads, whatever the codec. A keyframe's are as they came: whether parameter sets are
-    /// among them, [`crate::Frame::parameter_sets`] says.
+    /// Keep each frame's RTP packets ([`crate::Frame::packets`]), for applications that forward them. Frames are then
+    /// not depacketized, and [`crate::Frame::data`] holds the raw payloads for every codec. Parameter sets are not
+    /// inserted into keyframes. [`crate::Frame::parameter_sets`] says whether a keyframe contains them.
     pub rtp_packets: bool,
-    /// Legs that read at all times, 1 or 2 (1): with two, each at another node, the crash of one costs no pause. Needs
-    /// `agents`, which say where nodes are, and `Via::Direct`; doubles the traffic.
+    /// The number of legs to keep open, 1 (the default) or 2. Two legs read from different nodes, so a node crash
+    /// causes no pause, but traffic doubles. Two legs require `agents` and `Via::Direct`.
     pub redundancy: u8,
-    /// The stream is read from its owner, not through `url`, and no notice is waited for: see [`StreamConfig::following`].
+    /// Read directly from the stream's owner instead of `url`, without waiting for drain notices. See
+    /// [`StreamConfig::following`].
     pub follow: Option<Follow>,
-    /// Says where legs connect, and as whom, in the place of `url` and `credentials`.
+    /// Chooses the address and credentials of each leg, overriding `url` and `credentials`.
     #[doc(hidden)]
     pub entrance: Option<Arc<dyn Entrance>>,
-    /// Where the worker is with the stream is kept, in Redis and in a journal on disk: one that starts again goes on
-    /// after the last frame that it finished with (none: it begins at the live end). Needs `redis`, a journal, or both.
+    /// Save the worker's position so that it resumes after the last processed frame when it restarts. Requires `redis`,
+    /// a journal, or both. With `None`, the stream always starts live.
     pub checkpoints: Option<Checkpoints>,
-    /// Frames that no leg brings are read from the recordings of the ingestion nodes, through `agents`, with
-    /// `worker_token`. Needs at least one agent.
+    /// Fill gaps from the ingestion nodes' recordings. They are read through `agents` with `worker_token`, so at least
+    /// one agent is required.
     pub recordings: bool,
-    /// While live frames wait for what a recording still has to give: how long no new frame of it may come before they go
-    /// on without, and the gap is told.
+    /// How long live frames wait for a recording that delivers no new frames. After that, the gap is reported and live
+    /// frames continue.
     pub recording_timeout: Duration,
-    /// How long [`crate::Stream::open`] tries before it fails. Three times as long once a server has the stream, since its
-    /// camera may take three pictures a minute.
+    /// How long [`crate::Stream::open`] tries before it fails. The timeout is tripled once a server has the stream,
+    /// because a camera may send as few as three frames per minute.
     pub open_timeout: Duration,
-    /// How long a new leg may take until its first packet; a node that must fetch the stream starts at a keyframe. A camera
-    /// that is known to be slow has longer.
+    /// How long a new leg may take to deliver its first packet. A node that must first pull the stream starts at a
+    /// keyframe. The timeout is extended for cameras that are known to be slow.
     pub leg_timeout: Duration,
-    /// How long a new leg may run beside the old one until every track is joined.
+    /// How long a new leg may run alongside the old leg before all of its tracks must be aligned.
     pub cover_timeout: Duration,
-    /// A leg that delivers nothing for this long is taken for dead and replaced. To be longer than the camera's
-    /// longest pause between two pictures.
+    /// A leg that delivers nothing for this long is considered dead and is replaced. Set this above the camera's
+    /// longest pause between frames.
     pub silence_timeout: Duration,
-    /// How long an opened stream tries to come back before it ends with [`crate::Error::Gone`]; `None` is for ever.
+    /// How long an open stream tries to reconnect before it ends with [`crate::Error::Gone`]. `None` retries forever.
     pub give_up_after: Option<Duration>,
 }
 
 impl StreamConfig {
-    /// A configuration with the defaults: no Redis, no agents, [`Via::Direct`], 256 frames, 15 s to open.
+    /// Creates a configuration with the defaults: no Redis, no agents, [`Via::Direct`], a 256-frame buffer and a 15 s
+    /// open timeout.
     #[must_use]
     pub fn new(
         stream: impl Into<String>,
@@ -167,8 +176,9 @@ impl StreamConfig {
         }
     }
 
-    /// For who knows the stream's owner, and serves it on: read from there with these credentials, and moved when the owner
-    /// changes. Gives up nothing but what is said otherwise: no Redis, no agents, no recordings, RTP packets.
+    /// Creates a configuration for a relay that knows the stream's owner. The stream is read directly from the owner
+    /// with `credentials`, and moves when the owner changes. It keeps RTP packets, uses no Redis, agents or recordings,
+    /// and never gives up.
     #[must_use]
     pub fn following(stream: impl Into<String>, follow: Follow, credentials: Option<Credentials>) -> Self {
         let worker = follow.node.to_string();
@@ -177,22 +187,22 @@ impl StreamConfig {
             credentials,
             rtp_packets: true,
             recordings: false,
-            // Neither is used: legs go to owners, as pulls of the node.
+            // The URL and cluster name are placeholders, because legs connect directly to the owner.
             ..Self::new(stream, worker, "rtsp://owner.invalid", "none")
         }
     }
 
-    /// Whether [`crate::Stream::open`] would take it, for who opens streams later than it is configured.
+    /// Validates the configuration without opening a stream.
     ///
     /// # Errors
-    /// [`crate::Error::Config`] with every fault at once.
+    /// [`crate::Error::Config`], listing every problem found.
     pub fn check(&self) -> Result<(), crate::Error> {
         CheckedConfig::try_from(self.clone()).map(drop).map_err(crate::Error::Config)
     }
 }
 
 impl std::fmt::Debug for StreamConfig {
-    /// Without token, password, and Redis URL, which may hold one.
+    /// Omits the token, the password and the Redis URL, which may contain a password.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("StreamConfig")
             .field("stream", &self.stream)
@@ -205,43 +215,44 @@ impl std::fmt::Debug for StreamConfig {
     }
 }
 
-/// A [`StreamConfig`] that was checked.
+/// A validated [`StreamConfig`].
 #[derive(Clone)]
 pub(crate) struct CheckedConfig {
-    /// For all that needs no other form than it was given in. What has a field here is read from that.
+    /// The original configuration. Where a setting also has a parsed field in this struct, use that field instead.
     pub given: StreamConfig,
     pub stream: StreamName,
     pub worker: WorkerId,
-    /// Without path, user or password.
+    /// The stable URL without path, user or password.
     pub base: Url,
     pub cluster: ClusterName,
     pub keys: RegistryKeys,
     pub redis: Option<SharedRedis>,
-    /// Highest rendezvous score first: each stream of each worker has an order of its own, and so they spread.
+    /// Sorted by descending rendezvous score. Each worker and stream gets its own order, which spreads the load over
+    /// the agents.
     pub agents: Vec<Url>,
-    /// Alike for streams that speak with the same fleet through the same Redis and agents.
+    /// A hash of the cluster, Redis, agent and token settings. Streams with the same hash can share connections.
     pub speaks_by: u64,
-    /// As at the start; see [`Self::token`].
+    /// The token at startup. Use [`Self::token`] for the current value.
     pub worker_token: Option<String>,
-    /// As at the start; see [`Self::login`].
+    /// The credentials at startup. Use [`Self::current_credentials`] for the current value.
     pub credentials: Option<Credentials>,
-    /// `None` for RTSP without it.
+    /// `None` for plain RTSP.
     pub tls: Option<Tls>,
-    /// An agent has asked for the login.
+    /// Set once an agent has asked for the RTSP credentials.
     pub shows_login: Arc<std::sync::atomic::AtomicBool>,
-    /// Frames can be had from recordings.
+    /// True if gaps can be filled from recordings.
     pub recordings: bool,
 }
 
 impl CheckedConfig {
-    /// For a new connection.
+    /// Returns the credentials for a new connection, rereading `password_file`.
     pub fn login(&self) -> Option<Credentials> {
         let renewed = self.given.password_file.as_deref().and_then(|file| secret_in(file).ok());
         let login = self.credentials.clone()?;
         Some(Credentials { password: renewed.unwrap_or(login.password), ..login })
     }
 
-    /// For a request to an agent.
+    /// Returns the token for a request to an agent, rereading `worker_token_file`.
     pub fn token(&self) -> Option<String> {
         let renewed = self.given.worker_token_file.as_deref().and_then(|file| secret_in(file).ok());
         renewed.or_else(|| self.worker_token.clone())
@@ -249,7 +260,7 @@ impl CheckedConfig {
 }
 
 impl TryFrom<StreamConfig> for CheckedConfig {
-    /// Every fault, one a line.
+    /// All problems found, one per line.
     type Error = String;
 
     fn try_from(raw: StreamConfig) -> Result<Self, String> {
@@ -266,7 +277,7 @@ impl TryFrom<StreamConfig> for CheckedConfig {
             note(&mut faults, tls.map_err(|fault| format!("trust: {fault}")))
         });
         if raw.trust != Trust::Machine && base.is_some() && !is_rtsps && !is_for_agents {
-            faults.push("trust: only rtsps:// has servers to be trusted".to_owned());
+            faults.push("trust: applies only to rtsps:// URLs".to_owned());
         }
         let led_by = fnv1a(format!("{cluster:?} {:?} {:?}", raw.redis, raw.redis_authority).as_bytes());
         let token = (&raw.worker_token, &raw.worker_token_file);
@@ -278,7 +289,7 @@ impl TryFrom<StreamConfig> for CheckedConfig {
         let password = secret("password_file", raw.password_file.as_deref());
         let worker_token = secret("worker_token_file", raw.worker_token_file.as_deref()).or(raw.worker_token.clone());
         if raw.redis_authority.is_some() && raw.redis.is_none() {
-            faults.push("redis_authority: without redis it does nothing; give that, or take it away".to_owned());
+            faults.push("redis_authority: has no effect without redis; set redis or remove redis_authority".to_owned());
         }
         let redis = raw.redis.as_deref().and_then(|url| {
             let opened = Redis::open(url, raw.redis_authority.as_deref()).map_err(|fault| match fault {
@@ -289,13 +300,13 @@ impl TryFrom<StreamConfig> for CheckedConfig {
         });
         let mut agents: Vec<Url> = raw.agents.iter().filter_map(|url| note(&mut faults, agent_url(url))).collect();
         if raw.buffer == 0 || raw.buffer > LARGEST_BUFFER {
-            faults.push(format!("buffer: 1 to {LARGEST_BUFFER} frames"));
+            faults.push(format!("buffer: must be 1 to {LARGEST_BUFFER} frames"));
         }
         if raw.latest.is_some_and(|latest| latest < SHORTEST_LATEST) {
-            faults.push(format!("latest: {SHORTEST_LATEST:?} or more, or hardly any frame would be new enough"));
+            faults.push(format!("latest: must be at least {SHORTEST_LATEST:?}, or almost every frame would be skipped"));
         }
         if raw.latest.is_some() && raw.checkpoints.is_some() {
-            faults.push("latest: without checkpoints, which bring back every frame".to_owned());
+            faults.push("latest: cannot be combined with checkpoints, which deliver every frame".to_owned());
         }
         let limits = [
             ("leg_timeout", raw.leg_timeout),
@@ -303,23 +314,23 @@ impl TryFrom<StreamConfig> for CheckedConfig {
             ("silence_timeout", raw.silence_timeout),
         ];
         for (name, _) in limits.iter().filter(|(_, limit)| limit.is_zero()) {
-            faults.push(format!("{name}: longer than 0, or no leg lasts"));
+            faults.push(format!("{name}: must be greater than 0"));
         }
         if !matches!(raw.redundancy, 1 | 2) {
-            faults.push("redundancy: 1 or 2".to_owned());
+            faults.push("redundancy: must be 1 or 2".to_owned());
         }
         if raw.redundancy == 2 && (raw.agents.is_empty() || raw.via == Via::StableUrl) {
             faults.push("redundancy: 2 needs agents, and Via::Direct, to find a second node".to_owned());
         }
         if raw.follow.is_some() && raw.redundancy == 2 {
-            faults.push("redundancy: 1 where an owner is followed, since there is one".to_owned());
+            faults.push("redundancy: must be 1 when following an owner, because a stream has only one owner".to_owned());
         }
         if let Some(rules) = &raw.checkpoints {
             if rules.every_frames == 0 || rules.every.is_zero() {
-                faults.push("checkpoints: every_frames and every are over 0".to_owned());
+                faults.push("checkpoints: every_frames and every must be greater than 0".to_owned());
             }
             if rules.journal.is_none() && raw.redis.is_none() {
-                faults.push("checkpoints: they need redis, or a folder for the journal, to be kept in".to_owned());
+                faults.push("checkpoints: require redis or a journal directory".to_owned());
             }
         }
         let (Some(stream), Some(worker), Some(cluster), Some((base, in_url)), true) =
@@ -360,7 +371,8 @@ fn note<T>(faults: &mut Vec<String>, checked: Result<T, String>) -> Option<T> {
     checked.map_err(|fault| faults.push(fault)).ok()
 }
 
-/// While a file is being renewed it may be empty or missing: then what this process read there last counts, also for a new stream.
+/// Reads a secret from a file. The file may be empty or missing during rotation, so this falls back to the last value
+/// that the process read from it.
 fn secret_in(file: &Path) -> Result<String, String> {
     static LAST: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
     first_line(file)
@@ -371,23 +383,23 @@ fn secret_in(file: &Path) -> Result<String, String> {
 fn first_line(file: &Path) -> Result<String, String> {
     let text = std::fs::read(file).and_then(mtxfleet_wire::text_of).map_err(|error| error.to_string())?;
     let secret = text.lines().next().unwrap_or_default().trim();
-    if secret.is_empty() { Err("there is nothing in it".to_owned()) } else { Ok(secret.to_owned()) }
+    if secret.is_empty() { Err("the file is empty".to_owned()) } else { Ok(secret.to_owned()) }
 }
 
-/// The stable URL without its credentials, and those.
+/// Parses the stable URL and splits off its credentials.
 fn base_url(text: &str) -> Result<(Url, Option<Credentials>), String> {
-    let wanted = "write rtsp://host:port, without the stream";
+    let wanted = "use rtsp://host:port without the stream name";
     let mut url = Url::parse(text).map_err(|e| format!("url: {e}; {wanted}"))?;
     if !matches!(url.scheme(), "rtsp" | "rtsps") || url.host().is_none() {
-        return Err(format!("url: it must begin with rtsp:// or rtsps:// and have a host; {wanted}"));
+        return Err(format!("url: must begin with rtsp:// or rtsps:// and have a host; {wanted}"));
     }
     if !matches!(url.path(), "" | "/") || url.query().is_some() || url.fragment().is_some() {
-        return Err(format!("url: no path and no query, the stream has its own field; {wanted}"));
+        return Err(format!("url: must have no path or query, because the stream is a separate setting; {wanted}"));
     }
     let credentials = (!url.username().is_empty() || url.password().is_some())
         .then(|| Credentials { user: decoded(url.username()), password: decoded(url.password().unwrap_or_default()) });
     let cleared = url.set_username("").and_then(|()| url.set_password(None));
-    cleared.map_err(|()| format!("url: user and password cannot be taken from it; {wanted}"))?;
+    cleared.map_err(|()| format!("url: cannot extract the user and password; {wanted}"))?;
     Ok((url, credentials))
 }
 
@@ -396,9 +408,9 @@ fn decoded(text: &str) -> String {
 }
 
 fn agent_url(text: &str) -> Result<Url, String> {
-    let url = Url::parse(text).map_err(|e| format!("agent {text:?}: {e}; write http://host:port"))?;
+    let url = Url::parse(text).map_err(|e| format!("agent {text:?}: {e}; use http://host:port"))?;
     if !matches!(url.scheme(), "http" | "https") || url.host().is_none() {
-        return Err(format!("agent {text:?}: write http://host:port"));
+        return Err(format!("agent {text:?}: use http://host:port"));
     }
     Ok(url)
 }
@@ -440,7 +452,7 @@ mod tests {
         assert!(CheckedConfig::try_from(no_url).is_err_and(|faults| faults.contains("redis: it is no Redis address")));
         let endless =
             StreamConfig { buffer: usize::MAX, ..StreamConfig::new("cam1", "w", "rtsp://live.example", "lab") };
-        assert!(CheckedConfig::try_from(endless).is_err(), "no channel is so large");
+        assert!(CheckedConfig::try_from(endless).is_err(), "the buffer size is limited");
     }
 
     #[test]
@@ -458,16 +470,16 @@ mod tests {
         let write = |password: &str| std::fs::write(file.path(), password).expect("written");
         let config = StreamConfig::new("cam1", "w", "rtsp://ann:old@h", "lab");
         let config = StreamConfig { password_file: Some(file.path().to_owned()), ..config };
-        let fault = CheckedConfig::try_from(config.clone()).err().expect("there is none in it");
+        let fault = CheckedConfig::try_from(config.clone()).err().expect("an empty password file is rejected");
         assert!(fault.starts_with("password_file: "), "{fault}");
         write("first\n");
         let settings = CheckedConfig::try_from(config).expect("accepted");
-        let login = || settings.login().map(|login| (login.user, login.password)).expect("there is one");
+        let login = || settings.login().map(|login| (login.user, login.password)).expect("credentials are configured");
         assert_eq!(login(), ("ann".to_owned(), "first".to_owned()));
         write("second");
         assert_eq!(login().1, "second");
         write("");
-        assert_eq!(login().1, "second", "it is being written");
+        assert_eq!(login().1, "second", "an empty file keeps the previous password");
     }
 
     #[test]

@@ -1,34 +1,36 @@
-//! How legs come into the fleet where there is no load balancer before it: for one that serves streams itself.
+//! Lets the caller choose the node for each leg. The balancer uses this, because it has no other load balancer in front
+//! of the nodes.
 
 use futures::future::BoxFuture;
 
 use crate::config::Credentials;
 
-/// Says for each new leg where it connects, and as whom.
+/// Chooses the address and credentials for each new leg.
 pub trait Entrance: std::fmt::Debug + Send + Sync {
-    /// `node` is the address that an order names; without one any node will do, and `apart` another than the stream's others read from.
+    /// Returns the route for a new leg. `node` is the address from a move command, or `None` for any node. If `apart`
+    /// is set, the node should differ from the one that the stream's other readers use.
     ///
     /// # Errors
-    /// When no node can be reached.
+    /// Fails if no node can be reached.
     fn pass<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, std::io::Result<Pass>>;
 
-    /// The server did not take it.
+    /// Called when the server rejects the route's credentials.
     fn refused(&self, _pass: &Pass) {}
 
-    /// For whom recordings are read, and where that one is.
+    /// Returns the route and IP address of the viewer on whose behalf recordings are read.
     fn viewer(&self) -> Option<(Pass, std::net::IpAddr)> {
         None
     }
 }
 
-/// For one leg.
+/// The address and credentials for one leg.
 #[derive(Debug, Clone)]
 pub struct Pass {
-    /// `host:port`.
+    /// The RTSP address as `host:port`.
     pub rtsp: String,
-    /// That is a tunnel, which takes one connection: the server behind it has been reached.
+    /// True if `rtsp` is a local tunnel that accepts only one connection. The server behind it is already connected.
     pub is_tunnel: bool,
     pub login: Option<Credentials>,
-    /// What stands in the URL behind worker and leg, such as a token; empty or not.
+    /// Extra query parameters, such as a token, to append after the worker and leg IDs. May be empty.
     pub query: String,
 }

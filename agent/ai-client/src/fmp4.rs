@@ -1,8 +1,8 @@
-//! Fragmented MP4, as MediaMTX records it and its playback server sends it (ISO/IEC 14496-12 and -15), read piece by piece.
-//! Pure.
+//! An incremental parser for the fragmented MP4 that MediaMTX records and plays back (ISO/IEC 14496-12 and -15). It
+//! does no I/O.
 //!
-//! Every byte comes from the network: sizes are bounded, and what does not fit is an error, never a panic. A file that
-//! ends in the middle of a fragment has the samples that came whole.
+//! All input comes from the network, so sizes are bounded and malformed data causes an error, never a panic. A
+//! truncated file yields the samples of its complete fragments.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -15,21 +15,21 @@ use mtxfleet_wire::UnixMillis;
 
 use crate::clock::millis;
 
-/// A box larger than this is refused; MediaMTX writes a fragment a second.
+/// The maximum box size in bytes. MediaMTX writes one fragment per second, so real boxes are much smaller.
 const LARGEST_BOX: usize = 64 << 20;
 
-/// Samples of a track in one fragment that are reckoned; a second has some hundred at most.
+/// The maximum number of samples examined per track and fragment. A one-second fragment has a few hundred at most.
 const MOST_SAMPLES: usize = 100_000;
 
 const NON_SYNC: u32 = 1 << 16;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Fmp4Error {
-    #[error("it is no MP4 that can be read: {0}")]
+    #[error("invalid MP4: {0}")]
     Malformed(#[from] mp4_atom::Error),
-    #[error("a box of {0} bytes is larger than any recording's")]
+    #[error("a box of {0} bytes exceeds the size limit")]
     TooLarge(usize),
-    #[error("it begins without a description of its tracks")]
+    #[error("the file has media data before its track description (moov)")]
     NoTracks,
     #[error("a fragment points outside its data")]
     Outside,
@@ -38,41 +38,43 @@ pub(crate) enum Fmp4Error {
 /// One access unit of the first video track.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Sample {
-    /// Decode time in ticks of the track's clock: from the start that was asked for, or on the line of a segment's run.
+    /// The decode time in track ticks, relative to the requested start or, for a segment file, to the start of its
+    /// recording run.
     pub dts: i64,
-    /// Presentation time, on the same line.
+    /// The presentation time, on the same timeline as `dts`.
     pub pts: i64,
-    /// Ticks until the next one. MediaMTX gives 0 to what it sends only so that decoding can begin, whose times say
-    /// nothing.
+    /// The number of ticks until the next sample. MediaMTX uses 0 for pre-roll samples that are sent only for the
+    /// decoder. Their times are meaningless.
     pub duration: u32,
     pub keyframe: bool,
-    /// Where its fragment begins in the file.
+    /// The file offset of the sample's fragment.
     pub at: u64,
-    /// NAL units, without their lengths.
+    /// The NAL units, without length prefixes.
     pub nals: Vec<Bytes>,
 }
 
-/// Which segment of a recording a file is, as MediaMTX writes it into each (box `mtxi`, `internal/recordstore`).
+/// The segment metadata that MediaMTX writes into each recording file (box `mtxi`, see its `internal/recordstore`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Segment {
-    /// In hexadecimal: a new one whenever recording begins anew.
+    /// The hexadecimal ID of the recording run. It changes whenever recording restarts.
     pub run: String,
-    /// Of those of one run, each goes on from the one before.
+    /// The index of the segment within its run. Consecutive segments are contiguous.
     pub number: u64,
-    /// Nanoseconds on the run's line, and since 1970, at which it begins.
+    /// The segment's start in nanoseconds since the start of the run. `ntp` is the same instant in nanoseconds since
+    /// the Unix epoch.
     pub dts: i64,
     pub ntp: i64,
 }
 
 impl Segment {
-    /// When a frame was taken that is decoded then, since 1970.
+    /// Converts a decode time to a capture time since the Unix epoch.
     pub(crate) fn wall(&self, dts: i64, timescale: u32) -> Duration {
         let since = i128::from(dts) * 1_000_000_000 / i128::from(timescale.max(1)) - i128::from(self.dts);
         Duration::from_nanos(u64::try_from(i128::from(self.ntp) + since).unwrap_or_default())
     }
 
     fn parse(body: &[u8]) -> Option<Self> {
-        // Behind version and flags.
+        // Skip the version and flags.
         let mut body = body.get(4..44)?;
         let run = format!("{:032x}", body.get_u128());
         Some(Self { run, number: body.get_u64(), dts: body.get_i64(), ntp: body.get_i64() })
@@ -84,7 +86,7 @@ pub(crate) struct VideoTrack {
     id: u32,
     pub codec: Codec,
     pub timescale: u32,
-    /// Bytes of a NAL unit's length, 1 to 4.
+    /// The size of a NAL unit's length prefix, 1 to 4 bytes.
     length_size: usize,
 }
 
@@ -92,33 +94,34 @@ pub(crate) struct VideoTrack {
 pub(crate) struct Parser {
     buffer: BytesMut,
     video: Option<VideoTrack>,
-    /// The first track of pictures, whatever their codec, or else the first one.
+    /// The ID of the first video track of any codec, or of the first track if there is no video.
     main: Option<u32>,
-    /// Of all tracks, by id.
+    /// The timescale of each track, by track ID.
     timescales: BTreeMap<u32, u32>,
     described: bool,
     segment: Option<Segment>,
-    /// The fragment whose data comes next, where it begins, and the size of its `moof` with header.
+    /// The `moof` that is waiting for its `mdat`, with its file offset and total size.
     fragment: Option<(Moof, u64, usize)>,
     samples: VecDeque<Sample>,
-    /// What comes next, in the file.
+    /// The file offset of the next box.
     at: u64,
-    /// Behind the description of this segment, its file is left out up to there.
+    /// A segment number and file offset. For that segment, the input jumps to the offset directly after the `moov` box.
     resumes_at: Option<(u64, u64)>,
-    /// Behind the last fragment that came whole.
+    /// The file offset of the end of the last complete fragment.
     whole: u64,
 }
 
 impl Parser {
-    /// For the description of a segment and what its file has from `at` on; for one with another number, the whole file.
+    /// Creates a parser for a partial download of segment `number`: its header, followed by the file from offset `at`.
+    /// Any other segment is parsed as a complete file.
     pub(crate) fn resuming(number: u64, at: u64) -> Self {
         Self { resumes_at: Some((number, at)), ..Self::default() }
     }
 
-    /// Takes the next piece.
+    /// Parses the next chunk of input.
     ///
     /// # Errors
-    /// What follows cannot be understood any more; samples given before are good.
+    /// Fails if the input is malformed. Parsing cannot continue, but earlier samples remain valid.
     pub(crate) fn push(&mut self, piece: &[u8]) -> Result<(), Fmp4Error> {
         self.buffer.extend_from_slice(piece);
         while let Some((kind, header_len, body)) = self.next_box()? {
@@ -158,38 +161,39 @@ impl Parser {
         Ok(())
     }
 
-    /// The next access unit of the video track.
+    /// Returns the next access unit of the video track.
     pub(crate) fn next(&mut self) -> Option<Sample> {
         self.samples.pop_front()
     }
 
-    /// The first video track that is H.264 or H.265, once the description was read.
+    /// Returns the first H.264 or H.265 track, once the `moov` box has been parsed.
     pub(crate) const fn video(&self) -> Option<VideoTrack> {
         self.video
     }
 
-    /// Ticks of a track in a second.
+    /// Returns a track's ticks per second, or 0 for an unknown track.
     pub(crate) fn timescale(&self, track: u64) -> u32 {
         u32::try_from(track).ok().and_then(|track| self.timescales.get(&track).copied()).unwrap_or_default()
     }
 
-    /// Which segment it is, where the description says it.
+    /// Returns the segment metadata, if the file has any.
     pub(crate) const fn segment(&self) -> Option<&Segment> {
         self.segment.as_ref()
     }
 
-    /// When the fragment begins whose data comes next, by the clock of the node.
+    /// Returns the start time of the pending fragment, according to the recording node's clock.
     pub(crate) fn next_begin(&self) -> Option<UnixMillis> {
         self.times(self.fragment.as_ref()?.0.traf.first()?).map(|times| UnixMillis(millis(times.start)))
     }
 
-    /// And when the last of its tracks ends.
+    /// Returns the latest end time among the tracks of the pending fragment.
     pub(crate) fn next_end(&self) -> Option<UnixMillis> {
         let tracks = self.fragment.as_ref()?.0.traf.iter();
         tracks.filter_map(|track| self.times(track)).map(|times| UnixMillis(millis(times.end))).max()
     }
 
-    /// When a fragment of this segment begins and ends, and whether it has a keyframe: by its pictures, or else by what it has.
+    /// Returns the time range of a fragment of this segment, and whether it has a keyframe. The range is that of the
+    /// main track, or of the first track if the fragment lacks the main track.
     pub(crate) fn extent(&self, fragment: &[u8]) -> Option<(Range<Duration>, bool)> {
         let (_, moof) = boxes(fragment).find(|(kind, _)| kind == b"moof")?;
         let tracks = Moof::decode_body(&mut &moof[..]).ok()?.traf;
@@ -201,7 +205,7 @@ impl Parser {
         Some((self.times(main.or(tracks.first())?)?, has_keyframe))
     }
 
-    /// From when until when a fragment has this track, since 1970.
+    /// Returns the time range of one track in a fragment, as durations since the Unix epoch.
     fn times(&self, track: &Traf) -> Option<Range<Duration>> {
         let (segment, timescale) = (self.segment.as_ref()?, *self.timescales.get(&track.tfhd.track_id)?);
         let wall = |ticks: i128| {
@@ -214,22 +218,22 @@ impl Parser {
         Some(wall(begin)?..wall(end)?)
     }
 
-    /// Where the file goes on behind what came whole.
+    /// Returns the file offset of the end of the last complete fragment.
     pub(crate) const fn whole(&self) -> u64 {
         self.whole
     }
 
-    /// The description was read: what [`Parser::video`] says is final.
+    /// Returns whether the `moov` box has been parsed, which makes the result of [`Parser::video`] final.
     pub(crate) const fn is_described(&self) -> bool {
         self.described
     }
 
-    /// A whole box: its kind, the length of its header, its body.
+    /// Removes the next complete box from the buffer, and returns its type, header length and body.
     fn next_box(&mut self) -> Result<Option<(FourCC, usize, Bytes)>, Fmp4Error> {
         let mut ahead = &self.buffer[..];
         let Some(header) = Header::decode_maybe(&mut ahead)? else { return Ok(None) };
         let header_len = self.buffer.len() - ahead.len();
-        // To the end of the file: never so in a stream of fragments.
+        // A box without a size extends to the end of the file, which never occurs in fragmented MP4.
         let size = header.size.ok_or(Fmp4Error::TooLarge(usize::MAX))?;
         if size > LARGEST_BOX {
             return Err(Fmp4Error::TooLarge(size));
@@ -241,15 +245,15 @@ impl Parser {
         Ok(Some((header.kind, header_len, self.buffer.split_to(size).freeze())))
     }
 
-    /// `before` is what lies between the begin of the `moof` and the data.
+    /// Queues the video samples of a fragment. `before` is the number of bytes from the start of the `moof` to `data`.
     fn fragment_samples(&mut self, moof: &Moof, begin: u64, before: usize, data: &Bytes) -> Result<(), Fmp4Error> {
         let Some(video) = self.video else { return Ok(()) };
         let line = self.segment.as_ref().map_or(0, |segment| {
-            // To the nearest tick.
+            // Round to the nearest tick.
             let ticks = i128::from(segment.dts) * i128::from(video.timescale) * 2 / 1_000_000_000;
             (ticks + 1).div_euclid(2) as i64
         });
-        // A run of 20 bytes can claim any number of empty samples.
+        // A 20-byte `trun` box can claim any number of empty samples, so limit the count to the fragment's size.
         let mut samples_left = before + data.len();
         for traf in moof.traf.iter().filter(|traf| traf.tfhd.track_id == video.id) {
             let base = traf.tfdt.as_ref().map_or(0, |tfdt| tfdt.base_media_decode_time);
@@ -284,7 +288,7 @@ fn samples(track: &Traf) -> impl Iterator<Item = TrunEntry> {
     track.trun.iter().flat_map(|run| run.samples.iter()).take(MOST_SAMPLES)
 }
 
-/// The boxes in a body, with their kinds, up to the first that is not whole.
+/// Iterates over the type and body of each child box, stopping at the first incomplete box.
 fn boxes(mut body: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     std::iter::from_fn(move || {
         let size = u32::from_be_bytes(*body.first_chunk()?) as usize;
@@ -294,7 +298,7 @@ fn boxes(mut body: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     })
 }
 
-/// A `moov` without its `udta`, and what is in that: MediaMTX's own box there is none that the decoder knows.
+/// Splits the `udta` contents out of a `moov` body, because the MP4 library does not know MediaMTX's `mtxi` box.
 fn without_user_data(moov: &[u8]) -> (BytesMut, Vec<u8>) {
     let (mut rest, mut user_data) = (BytesMut::with_capacity(moov.len()), Vec::new());
     let mut read = 0;
@@ -323,7 +327,7 @@ fn video_track(trak: &Trak) -> Option<VideoTrack> {
     Some(VideoTrack { id: trak.tkhd.track_id, codec, timescale, length_size: usize::from(length_size) })
 }
 
-/// ISO/IEC 14496-15: each NAL unit behind its length. Empty ones are left out.
+/// Splits a sample into its length-prefixed NAL units (ISO/IEC 14496-15), omitting empty ones.
 fn nal_units(mut sample: Bytes, length_size: usize) -> Result<Vec<Bytes>, Fmp4Error> {
     let mut nals = Vec::new();
     while !sample.is_empty() {

@@ -1,12 +1,12 @@
-//! A stream read straight from whichever node owns it, and followed when that changes: for a relay beside a media server,
-//! whose agent knows owners by gossip, and needs no load balancer to find one.
+//! Reads a stream directly from its owner and follows ownership changes. A node's relay uses this, because its agent
+//! learns the owners through gossip and needs no load balancer.
 
 use mtxfleet_wire::{LegId, NodeId};
 use tokio::sync::watch;
 
 use crate::leg_change::Target;
 
-/// An ingestion node, as one that has a stream.
+/// The ingestion node that receives a stream from its camera.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
     pub node: NodeId,
@@ -14,13 +14,13 @@ pub struct Owner {
     pub rtsp: String,
 }
 
-/// Where to read a stream from, and as what.
+/// Tells a stream which owner to read from, and on behalf of which node.
 #[derive(Debug, Clone)]
 pub struct Follow {
-    /// `None` while nobody is known to own it: what is read then goes on.
+    /// The current owner. While this is `None`, any existing leg keeps running.
     pub owner: watch::Receiver<Option<Owner>>,
-    /// The node that the stream is for. The owner's agent sees `?pull=NODE&leg=UUID`: a member that pulls, and that moves
-    /// by itself.
+    /// The node that is pulling the stream. The owner's agent sees `?pull=NODE&leg=UUID` and so knows that this reader
+    /// is a member that moves without being asked.
     pub node: NodeId,
 }
 
@@ -29,13 +29,13 @@ impl Follow {
         format!("pull={}&leg={leg}", self.node)
     }
 
-    /// Where the stream is now, as far as anybody knows.
+    /// Returns the current owner as a target, if one is known.
     pub(crate) fn target(&self) -> Option<Target> {
         let owner = self.owner.borrow().clone()?;
         Some(Target::Node { node: owner.node, rtsp: owner.rtsp })
     }
 
-    /// Waits for another owner; `None` when none is followed, or nobody says so any more. Cancel-safe.
+    /// Waits for the owner to change. Returns `None` if no owner is followed or the sender was dropped. Cancel-safe.
     pub(crate) async fn changed(follow: &mut Option<Self>) -> Option<()> {
         follow.as_mut()?.owner.changed().await.ok()
     }

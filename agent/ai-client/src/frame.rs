@@ -1,4 +1,4 @@
-//! What the application gets.
+//! The frames, tracks and discontinuities that a stream delivers to the application.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -11,17 +11,17 @@ pub use mtxfleet_stitch::{Codec, DiscontinuityKind};
 use crate::ledger::LedgerEntry;
 use crate::wall::Later;
 
-/// One track of the stream, in the order of the SDP.
+/// One track of the stream. Tracks are listed in SDP order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Track {
-    /// `video`, `audio`, `application`.
+    /// The media type: `video`, `audio` or `application`.
     pub media: String,
     /// Encoding name in lower case, such as `h264` or `mpeg4-generic`.
     pub encoding: String,
     pub codec: Codec,
     /// Ticks of the RTP clock in a second.
     pub clock_rate: u32,
-    /// H.264 and H.265: parameter sets of the SDP in Annex B form, as the stream began; empty when it had none.
+    /// For H.264 and H.265, the parameter sets from the initial SDP in Annex B format. Empty if the SDP had none.
     pub parameter_sets: Bytes,
     /// RTP payload type in the SDP.
     pub payload_type: u8,
@@ -37,50 +37,52 @@ impl std::fmt::Display for Track {
     }
 }
 
-/// What [`crate::Stream::next`] gives.
+/// An item returned by [`crate::Stream::next`].
 #[derive(Debug, Clone)]
 pub enum Item {
     Frame(Frame),
-    /// Comes before the frame after the gap. There is never a gap without one.
+    /// Reports a gap, just before the frame that follows it. Every gap is reported.
     Discontinuity(Discontinuity),
 }
 
-/// One access unit (a picture, or a piece of audio), in decode order on its track.
+/// One video or audio frame (an access unit). The frames of a track arrive in decode order.
 #[derive(Debug, Clone)]
 pub struct Frame {
     /// Index into [`crate::Stream::tracks`].
     pub track: usize,
     pub codec: Codec,
-    /// Ticks of the track's clock, without wrap, on one time line over all moves. With B-frames it runs backwards at
-    /// times, since frames come in decode order.
+    /// The unwrapped timestamp in ticks of the track's clock, continuous across moves. It can decrease with B-frames,
+    /// because frames arrive in decode order.
     pub rtp_time: i64,
-    /// When the camera (or the server, when it stamps times of its own) took it; `None` until a sender report came.
+    /// The capture time according to the camera, or to the server if it rewrites timestamps. `None` until an RTCP
+    /// sender report has arrived.
     pub wall: Option<SystemTime>,
-    /// A decoder can start here. True for every frame of a track that is neither H.264 nor H.265.
+    /// True if a decoder can start at this frame. Always true for codecs other than H.264 and H.265.
     pub keyframe: bool,
     pub data: Data,
-    /// Of a keyframe of H.264 or H.265: what a decoder needs before it. `None` where neither camera nor SDP said.
+    /// For an H.264 or H.265 keyframe, the parameter sets needed to decode it. `None` if neither the stream nor the SDP
+    /// had any.
     pub parameter_sets: Option<ParameterSets>,
-    /// When its last packet came.
+    /// The arrival time of the frame's last packet.
     pub received: Instant,
-    /// It comes from a recording: [`Frame::rtp_time`] is worked out from the recording's times, to a few ticks, and
-    /// [`Frame::wall`] is that of the recording node. The pictures are those that the camera sent, bit for bit; what
-    /// accompanies them (parameter sets, delimiters) may differ.
+    /// True if the frame comes from a recording. [`Frame::rtp_time`] may then be a few ticks off, and [`Frame::wall`]
+    /// uses the recording node's clock. The slices are identical to the camera's, but parameter sets and delimiters may
+    /// differ.
     pub recorded: bool,
-    /// It was handed over before, and comes again only so that a decoder can be brought to the next frame: decode it, and
-    /// do nothing else with it.
+    /// True if the frame was already delivered and is repeated only because later frames reference it. Decode it, but
+    /// do not process it again.
     pub decode_only: bool,
-    /// It was taken before this worker started again, or within half a second after, which is how far the clocks of cameras,
-    /// nodes and this machine are trusted: an earlier life may have had it already, if it ended after its last checkpoint.
+    /// True if the frame was captured before this worker restarted, with half a second of tolerance for clock
+    /// differences. An earlier run may have processed it after writing its last checkpoint.
     pub replayed: bool,
-    /// Frames of its track that were left out right before it, as [`crate::StreamConfig::latest`] asks for; with the gaps that
-    /// there were among them.
+    /// The number of frames on this track that [`crate::StreamConfig::latest`] skipped directly before this frame. Gaps
+    /// among the skipped frames are not reported separately.
     pub skipped: u64,
-    /// Its entry among those for checkpoints.
+    /// The frame's entry in the checkpoint ledger.
     pub(crate) entry: Option<LedgerEntry>,
-    /// Filled where [`crate::StreamConfig::rtp_packets`] asks for it.
+    /// Set only with [`crate::StreamConfig::rtp_packets`].
     pub(crate) packets: Option<Arc<Vec<RtpPacket>>>,
-    /// Where [`Frame::wall`] can be known later.
+    /// Provides the capture time if it becomes known after the frame was delivered.
     pub(crate) later: Option<Box<Later>>,
 }
 
@@ -93,7 +95,7 @@ pub struct Packet<'a> {
 }
 
 impl Frame {
-    /// One that comes from no stream, such as a program keeps, or makes up for its tests. [`Frame::done`] does nothing then.
+    /// Creates a frame that belongs to no stream, for example for tests. [`Frame::done`] has no effect on it.
     #[must_use]
     pub fn new(track: usize, codec: Codec, rtp_time: i64, keyframe: bool, data: Data) -> Self {
         Self {
@@ -115,25 +117,28 @@ impl Frame {
         }
     }
 
-    /// As [`Frame::wall`], also where that has become known only since the frame was given: servers tell of it with the first
-    /// keyframe that they send.
+    /// Returns the capture time. Unlike [`Frame::wall`], this also works if the time became known after the frame was
+    /// delivered. Servers send the time with their first keyframe.
     #[must_use]
     pub fn taken(&self) -> Option<SystemTime> {
         self.wall.or_else(|| self.later.as_ref()?.wall())
     }
 
-    /// This frame and all before it on its track are finished with: a worker that starts again begins after them. Does
-    /// nothing without [`crate::StreamConfig::checkpoints`], on other tracks than the first video track (or the first
-    /// one, without video), and for frames that are for decoding only. Never waits.
+    /// Marks this frame and all earlier frames on its track as processed, so that a restarted worker resumes after
+    /// them. Never blocks.
+    ///
+    /// This requires [`crate::StreamConfig::checkpoints`] and applies only to the first video track, or to the first
+    /// track if there is no video. It has no effect on decode-only frames.
     pub fn done(&self) {
         if let Some(entry) = &self.entry {
             entry.done();
         }
     }
 
-    /// The RTP packets that the frame came in, in order. Their own numbers and times are those of whichever leg brought
-    /// them, so they are not given: [`Frame::rtp_time`] is the time of all of them. Empty unless
-    /// [`crate::StreamConfig::rtp_packets`] is set.
+    /// Returns the frame's RTP packets in order. Empty unless [`crate::StreamConfig::rtp_packets`] is set.
+    ///
+    /// Sequence numbers and timestamps are omitted because they differ between legs. Use [`Frame::rtp_time`] for all
+    /// packets of the frame.
     pub fn packets(&self) -> impl Iterator<Item = Packet<'_>> {
         let packets = self.packets.as_deref().map(Vec::as_slice).unwrap_or_default();
         packets.iter().map(|packet| Packet { payload: &packet.payload, marker: packet.marker })
@@ -143,16 +148,16 @@ impl Frame {
 /// The bytes of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Data {
-    /// H.264 and H.265: NAL units behind start codes (ITU-T H.264, annex B). A keyframe without parameter sets gets
-    /// the camera's last ones in front, those of the SDP before it sent any, so that a decoder can start at it.
+    /// H.264 or H.265 NAL units with start codes (ITU-T H.264, Annex B). If a keyframe has no parameter sets, the most
+    /// recent ones from the stream or the SDP are inserted, so that a decoder can start at it.
     AnnexB(Bytes),
-    /// Other codecs, and all where [`crate::StreamConfig::rtp_packets`] is set: RTP payloads as they came, one for each
-    /// packet.
+    /// The unmodified RTP payloads, one per packet. Used for other codecs, and for all codecs if
+    /// [`crate::StreamConfig::rtp_packets`] is set.
     Payloads(Vec<Bytes>),
 }
 
 impl Data {
-    /// Bytes in all.
+    /// Returns the total size in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         match self {
@@ -166,7 +171,7 @@ impl Data {
         self.len() == 0
     }
 
-    /// `None` for [`Data::Payloads`].
+    /// Returns the Annex B bytes, or `None` for [`Data::Payloads`].
     #[must_use]
     pub const fn annex_b(&self) -> Option<&Bytes> {
         match self {
@@ -176,23 +181,23 @@ impl Data {
     }
 }
 
-/// A place where frames are missing, or may be.
+/// A point in the stream where frames are or may be missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Discontinuity {
     /// Index into [`crate::Stream::tracks`].
     pub track: usize,
-    /// [`Frame::rtp_time`] of the last frame before it.
+    /// [`Frame::rtp_time`] of the last frame before the gap.
     pub after: Option<i64>,
-    /// [`Frame::rtp_time`] of the frame that comes next.
+    /// [`Frame::rtp_time`] of the first frame after the gap.
     pub before: i64,
-    /// Packets missing, by their sequence numbers; `None` when those cannot tell.
+    /// The number of missing packets, or `None` if the sequence numbers do not reveal it.
     pub lost_packets: Option<u64>,
     pub kind: DiscontinuityKind,
 }
 
 impl Discontinuity {
-    /// How long nothing came, from the last frame before it to the next one; `None` where there was none before. `clock_rate` is that of
-    /// its [`Track`].
+    /// Returns the time between the frames on either side of the gap, or `None` if no frame preceded it. Pass the
+    /// `clock_rate` of the gap's [`Track`].
     #[must_use]
     pub fn lasted(&self, clock_rate: u32) -> Option<Duration> {
         let ticks = u64::try_from(self.before.checked_sub(self.after?)?).unwrap_or(0);
@@ -210,32 +215,34 @@ impl From<mtxfleet_stitch::Discontinuity> for Discontinuity {
 /// What a decoder needs before a keyframe of H.264 (SPS, PPS) or H.265 (VPS, SPS, PPS).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParameterSets {
-    /// NAL units behind start codes.
+    /// The NAL units, each preceded by a start code.
     pub annex_b: Bytes,
-    /// The camera sent them with this frame. Otherwise they are its last ones, those of the SDP before it sent any.
+    /// True if the camera sent the parameter sets with this frame. Otherwise they are the most recent ones from the
+    /// stream or the SDP.
     pub in_frame: bool,
 }
 
 impl ParameterSets {
-    /// One by one, without start codes.
+    /// Iterates over the NAL units, without start codes.
     pub fn nal_units(&self) -> impl Iterator<Item = Bytes> {
         starts(&self.annex_b).filter_map(first_unit).map(|unit| self.annex_b.slice_ref(unit))
     }
 }
 
-/// All that follows each start code, of three bytes or four; never nothing.
+/// For each three- or four-byte start code, yields the non-empty remainder of the input after it.
 fn starts(annex_b: &[u8]) -> impl Iterator<Item = &[u8]> {
     annex_b.windows(4).enumerate().filter(|(_, w)| w[..3] == [0, 0, 1]).map(|(at, _)| &annex_b[at + 3..])
 }
 
-/// Up to the next start code; a NAL unit never ends in a zero byte.
+/// Returns the NAL unit up to the next start code. Trailing zeros are trimmed, because a NAL unit never ends in a zero
+/// byte.
 fn first_unit(rest: &[u8]) -> Option<&[u8]> {
     let unit = &rest[..rest.windows(3).position(|w| w == [0, 0, 1]).unwrap_or(rest.len())];
     Some(&unit[..unit.iter().rposition(|byte| *byte != 0)? + 1])
 }
 
-/// The bytes of an access unit as the application gets them, and a keyframe's parameter sets. `sets` are those that a
-/// keyframe without any gets; those of the camera's last keyframe with such take their place.
+/// Builds a frame's data and, for a keyframe, its parameter sets. `sets` holds the most recent parameter sets. It is
+/// used if the keyframe has none, and updated if the keyframe has its own.
 pub(crate) fn data(
     packets: &[RtpPacket],
     keyframe: bool,
@@ -247,7 +254,7 @@ pub(crate) fn data(
     if codec == Codec::Other || as_packets && !keyframe {
         return (payloads(), None);
     }
-    // Who takes packets needs the parameter sets alone, which stand before the pictures.
+    // In packet mode only the parameter sets are needed, and they precede the first slice.
     let first_slice = packets.iter().position(|packet| as_packets && mtxfleet_stitch::is_slice(codec, &packet.payload));
     let bytes = mtxfleet_stitch::annex_b(codec, first_slice.map_or(packets, |at| &packets[..=at]));
     if !keyframe {
@@ -270,11 +277,12 @@ pub(crate) fn data(
     (Data::AnnexB(whole.freeze()), of_frame)
 }
 
-/// The parameter sets before the first slice become `sets`, when a decoder can start with them. Whether an SPS is among them.
+/// Stores the parameter sets that precede the first slice in `sets`, if they include both an SPS and a PPS. Returns
+/// whether there is an SPS.
 fn note_parameter_sets(codec: Codec, annex_b: &[u8], sets: &mut Bytes) -> bool {
     let (sps, pps, all, slices) = if codec == Codec::H265 { (33, 34, 32..=34, 0..=31) } else { (7, 8, 7..=8, 1..=5) };
     let kind = |unit: &[u8]| nal_type(codec, unit[0]);
-    // The slices, which are nearly all of it, are not searched.
+    // Stop at the first slice to avoid scanning the bulk of the frame.
     let before = starts(annex_b).take_while(|rest| !slices.contains(&kind(rest)));
     let found: Vec<&[u8]> = before.filter(|rest| all.contains(&kind(rest))).filter_map(first_unit).collect();
     let has = |wanted| found.iter().any(|unit| kind(unit) == wanted);
@@ -295,7 +303,7 @@ const fn nal_type(codec: Codec, byte: u8) -> u8 {
     }
 }
 
-/// Bytes that an access unit delimiter (H.264 type 9, H.265 type 35) takes at the start.
+/// Returns the length of a leading access unit delimiter (H.264 type 9, H.265 type 35), or 0 if there is none.
 fn delimiter_len(codec: Codec, annex_b: &[u8]) -> usize {
     let wanted = if codec == Codec::H265 { 35 } else { 9 };
     match annex_b {
@@ -339,7 +347,7 @@ mod tests {
         assert_eq!(delimiter_len(Codec::H264, &annex_b(&[&[0x09, 0xf0], &[0x65, 3]])), 6);
         assert_eq!(delimiter_len(Codec::H264, &annex_b(&[&[0x65, 3]])), 0);
         assert_eq!(delimiter_len(Codec::H265, &annex_b(&[&[0x46, 1, 0x50], &[0x26, 1]])), 7);
-        assert_eq!(delimiter_len(Codec::H265, &annex_b(&[&[0x46, 1, 0x50]])), 0, "nothing comes after it");
+        assert_eq!(delimiter_len(Codec::H265, &annex_b(&[&[0x46, 1, 0x50]])), 0, "no NAL unit follows the delimiter");
     }
 
     #[test]
@@ -366,7 +374,7 @@ mod tests {
             assert_eq!(bytes(&mut sets, &[slice]), whole(before));
             assert_eq!(bytes(&mut sets, &[changed[0], changed[1], slice]), whole(changed));
             assert_eq!(bytes(&mut sets, &[slice]), whole(changed));
-            // One of them alone says too little to replace both.
+            // An SPS without a PPS does not replace the stored pair.
             assert_eq!(bytes(&mut sets, &[before[0], slice]), Data::AnnexB(annex_b(&[before[0], slice]).into()));
             assert_eq!(bytes(&mut sets, &[slice]), whole(changed));
         }

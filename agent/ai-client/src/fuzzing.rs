@@ -1,4 +1,5 @@
-//! Parsers of what comes to a worker, as functions of bytes that may be anything: for the agent's `fuzzing`, which says what must hold.
+//! Fuzzing entry points for the worker's parsers. Each function accepts arbitrary bytes. The agent's `fuzzing` module
+//! lists them and states the invariants.
 
 use std::time::Duration;
 
@@ -8,11 +9,11 @@ use mtxfleet_stitch::{Codec, Output, RtpPacket, Stitch, StitchConfig, TrackConfi
 use crate::fmp4::Parser;
 use crate::sse::SseParser;
 
-/// More would only be slow.
+/// More legs would only slow the fuzzer down.
 const MOST_LEGS: usize = 4;
 
-/// Packets of several legs, which come and go. The first byte is the codec. Then comes, again and again, what happens: one byte that
-/// says it, milliseconds, a packet's number, its timestamp, and the length of its payload, which follows.
+/// Feeds the stitch with packets on legs that open and close. The first byte selects the codec. Each following record
+/// has an action byte, a delay in milliseconds, a sequence number, a timestamp, a payload length and the payload.
 pub fn rtp(bytes: &[u8]) {
     let Some((codec, mut rest)) = bytes.split_first() else { return };
     let codec = [Codec::H264, Codec::H265, Codec::Other][usize::from(codec % 3)];
@@ -47,7 +48,7 @@ pub fn rtp(bytes: &[u8]) {
     }
 }
 
-/// A recording as a media server, or an agent, sends it.
+/// Parses the bytes as a fragmented MP4 recording from MediaMTX or an agent.
 pub fn playback(bytes: &[u8]) {
     let mut parser = Parser::default();
     for piece in bytes.chunks(1000) {
@@ -58,7 +59,7 @@ pub fn playback(bytes: &[u8]) {
     }
 }
 
-/// What an agent tells, as server-sent events.
+/// Parses the bytes as an agent's stream of server-sent events.
 pub fn events(bytes: &[u8]) {
     let mut parser = SseParser::default();
     for piece in bytes.chunks(100) {

@@ -1,4 +1,5 @@
-//! Items on their way from the session to the application: every one, or the newest.
+//! The queue between a session and the application. It delivers either every item or, with `latest`, only recent
+//! frames.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
@@ -14,7 +15,7 @@ use crate::{Error, lock};
 
 pub(crate) type Given = Result<Item, Error>;
 
-/// What the application takes from.
+/// The receiving end of the queue, which the application reads.
 #[derive(Debug)]
 pub(crate) enum Items {
     Every(mpsc::Receiver<Given>),
@@ -22,7 +23,8 @@ pub(crate) enum Items {
 }
 
 impl Items {
-    /// The next one; `None` after the end. Cancel-safe. `decodes`: see [`Newest::set_decodes`].
+    /// Polls for the next item, or `None` at the end of the stream. Cancel-safe. For `decodes`, see
+    /// [`Newest::set_decodes`].
     pub(crate) fn poll_next(&mut self, context: &mut Context<'_>, decodes: bool) -> Poll<Option<Given>> {
         match self {
             Self::Every(items) => items.poll_recv(context),
@@ -30,7 +32,7 @@ impl Items {
         }
     }
 
-    /// Nothing more is wanted.
+    /// Closes the queue, which signals the session to stop.
     pub(crate) fn close(&mut self) {
         match self {
             Self::Every(items) => items.close(),
@@ -39,25 +41,25 @@ impl Items {
     }
 }
 
-/// Takes from the session at once, and holds no more than can still be wanted. A channel does not do: what waits in one cannot
-/// be left out any more.
+/// Receives items from the session immediately and keeps only recent frames. A plain channel would not work, because
+/// queued frames could not be skipped.
 #[derive(Debug)]
 pub(crate) struct NewestItems {
     state: Arc<Mutex<Buffered>>,
-    /// The session ends when this does, which has its receiver.
+    /// The task that owns the channel's receiver. The session stops when this task ends.
     filling: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug)]
 struct Buffered {
     newest: Newest<(Option<Discontinuity>, Frame)>,
-    /// Left out when a frame was taken, and not told yet.
+    /// The number of frames skipped during `poll_next` that have not been added to [`Lag`] yet.
     left_out: usize,
-    /// Whether each track is one of pictures.
+    /// Whether each track is a video track.
     video: Vec<bool>,
-    /// Of each track, what is to be told before its next frame.
+    /// For each track, the discontinuity to report before its next frame.
     gaps: Vec<Option<Discontinuity>>,
-    /// A frame whose gap was given.
+    /// The frame to return next, whose discontinuity has just been returned.
     next: Option<Frame>,
     ended: bool,
     error: Option<Error>,
@@ -99,7 +101,8 @@ async fn fill(state: Arc<Mutex<Buffered>>, mut items: mpsc::Receiver<Given>, lag
 }
 
 impl Buffered {
-    /// How many frames are left out for it. A gap before one of them is told by [`Frame::skipped`] as well.
+    /// Adds an item and returns the number of newly skipped frames. A gap before a skipped frame is reported only
+    /// through [`Frame::skipped`].
     fn put(&mut self, item: Given) -> u64 {
         let left_out = match item {
             Ok(Item::Frame(frame)) => {

@@ -1,5 +1,5 @@
-//! The checkpoint on disk, for as long as Redis is away. Of two copies of a worker that write the same file the one that began last
-//! goes on, as in Redis.
+//! Stores the checkpoint on disk, so that it survives Redis outages. If two instances of a worker write the same file,
+//! the one that started later wins, as in Redis.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use serde::Serialize;
 
 use crate::clock::wall_now;
 
-/// A checkpoint is about 2 KiB.
+/// The maximum journal size in bytes. A checkpoint is about 2 KiB.
 const LARGEST: u64 = 1 << 20;
 
-/// A write takes a moment; what is older than this was left by a crash.
+/// Temporary files older than this were left behind by a crash.
 const LEFT_AFTER: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ pub enum JournalError {
         #[source]
         source: std::io::Error,
     },
-    #[error("{}: {why}. Remove it to go on from the record in Redis, or without one at the live end", path.display())]
+    #[error("{}: {why}. Remove the file to resume from the checkpoint in Redis, or from the live stream if there is none", path.display())]
     Invalid {
         path: PathBuf,
         #[source]
@@ -35,10 +35,10 @@ pub enum JournalError {
     },
 }
 
-/// What stands in the file.
+/// The contents of the journal file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Page {
-    /// Of the claim under which it was written; 0 when Redis has been away since the start.
+    /// The epoch of the claim under which the record was written, or 0 if Redis has been unreachable since startup.
     pub epoch: u64,
     pub checkpoint: Checkpoint,
 }
@@ -48,22 +48,23 @@ pub(crate) struct Journal {
     path: PathBuf,
     worker: WorkerId,
     stream: StreamName,
-    /// The highest that was read or written.
+    /// The highest epoch that was read or written.
     epoch: AtomicU64,
-    /// When this copy began, in microseconds since 1970, and in any case later than the one whose page it has read.
+    /// This instance's start time in microseconds since the Unix epoch. It is raised above the start time in any record
+    /// that this instance reads.
     began: AtomicU64,
 }
 
-/// A page as it stands in the file.
+/// The on-disk form of a record.
 #[derive(Serialize)]
 struct Written<'a> {
-    /// When the copy began that wrote it. Older releases write none.
+    /// The start time of the instance that wrote the record. Older releases omit it.
     began: u64,
     #[serde(flatten)]
     page: &'a Page,
 }
 
-/// A file's name has 255 bytes at most; a longer one ends in its hash instead.
+/// Shortens a file name to fit the 255-byte limit by replacing its end with a hash.
 fn short(name: String) -> String {
     use sha2::Digest as _;
     use std::fmt::Write as _;
@@ -82,12 +83,13 @@ fn short(name: String) -> String {
 
 impl Journal {
     pub(crate) fn open(folder: &Path, worker: &WorkerId, stream: &StreamName) -> Result<Self, JournalError> {
-        // A stream's slashes make no folders; `~` is in no other place of an id than where it was written, so `%` is used.
+        // Replace slashes so that they do not create directories. IDs may contain `~` but not `%`, so `%` is
+        // unambiguous.
         let name = format!("{worker}%{}.json", stream.as_str().replace('/', "%"));
         let path = folder.join(short(name));
         std::fs::create_dir_all(folder).map_err(|source| JournalError::Io {
             path: folder.to_owned(),
-            doing: "made a folder",
+            doing: "created as a directory",
             source,
         })?;
         let began = u64::try_from(wall_now().as_micros()).unwrap_or_default();
@@ -105,13 +107,13 @@ impl Journal {
         self.began.load(Relaxed)
     }
 
-    /// When a copy began that began later, and writes this journal.
+    /// If an instance that started later has written this journal, returns its start time.
     pub(crate) fn later_copy(&self) -> Option<u64> {
         let page: serde_json::Value = serde_json::from_slice(&std::fs::read(&self.path).ok()?).ok()?;
         page["began"].as_u64().filter(|began| *began > self.began())
     }
 
-    /// Removes what writes have left that a crash broke off. Those of a copy that runs last a moment.
+    /// Removes temporary files left behind by a crash. Recent files may belong to a running instance and are kept.
     fn clean(&self) {
         let (Some(folder), Some(stem)) = (self.path.parent(), self.path.file_stem()) else { return };
         let is_ours = |name: &std::ffi::OsStr| {
@@ -129,7 +131,7 @@ impl Journal {
         }
     }
 
-    /// `None` when there is no file.
+    /// Reads the journal. Returns `None` if the file does not exist.
     pub(crate) fn read(&self) -> Result<Option<Page>, JournalError> {
         let io = |source| JournalError::Io { path: self.path.clone(), doing: "read", source };
         let invalid = |why| JournalError::Invalid { path: self.path.clone(), why };
@@ -153,14 +155,15 @@ impl Journal {
         Ok(Some(Page { epoch, checkpoint }))
     }
 
-    /// Whole, or not at all: written beside it and renamed. `Some` where a later copy has the journal: when that began.
+    /// Writes the record atomically through a temporary file. If a newer instance owns the journal, writes nothing and
+    /// returns that instance's start time.
     pub(crate) fn write(&self, page: &Page) -> Result<Option<u64>, JournalError> {
         if let Some(began) = self.later_copy() {
             return Ok(Some(began));
         }
         let page = Page { epoch: page.epoch.max(self.epoch()), ..page.clone() };
         self.epoch.store(page.epoch, Relaxed);
-        // Another copy's is another file.
+        // Each instance uses its own temporary file.
         let beside = self.path.with_extension(format!("{}.new", self.began()));
         let text = serde_json::to_vec(&Written { began: self.began(), page: &page }).unwrap_or_default();
         let written = std::fs::File::create(&beside).and_then(|mut file| {
@@ -206,7 +209,7 @@ mod tests {
         let (a, b) = (stream("a"), stream("b"));
         let paths = [&a, &b].map(|stream| {
             let journal = Journal::open(folder.path(), &worker, stream).expect("opened");
-            assert!(journal.read().expect("no file is no error").is_none());
+            assert!(journal.read().expect("a missing file is not an error").is_none());
             journal.path
         });
         assert_ne!(paths[0], paths[1]);
@@ -219,7 +222,7 @@ mod tests {
         journal(folder.path()).write(&page(5)).expect("written");
         let next = journal(folder.path());
         assert_eq!(next.read().expect("readable"), Some(page(5)));
-        // Written before Redis answered again: the epoch known is not forgotten.
+        // A write with epoch 0 (before Redis is reachable) keeps the known epoch.
         next.write(&page(0)).expect("written");
         assert_eq!(journal(folder.path()).read().expect("readable"), Some(page(5)));
     }
@@ -235,13 +238,13 @@ mod tests {
         };
         let old = begun(10);
         assert_eq!(old.write(&page(0)).expect("written"), None);
-        // A clock that went back makes nobody older than whom it follows.
+        // The second instance counts as newer even though the clock went back.
         let new = begun(7);
-        assert_eq!(old.write(&page(0)).expect("written"), None, "the new one has not got so far");
+        assert_eq!(old.write(&page(0)).expect("written"), None, "the new instance has not written yet");
         assert_eq!(new.write(&page(0)).expect("written"), None);
         assert_eq!((old.later_copy(), new.later_copy()), (Some(11), None));
         assert_eq!(old.write(&page(0)).expect("read"), Some(11));
-        assert_eq!(std::fs::read_dir(folder.path()).expect("a folder").count(), 1, "nothing is left beside it");
+        assert_eq!(std::fs::read_dir(folder.path()).expect("a folder").count(), 1, "no temporary files remain");
     }
 
     #[test]

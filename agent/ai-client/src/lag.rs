@@ -1,29 +1,29 @@
-//! Whether the application keeps up with its camera.
+//! Detects and reports when the application is slower than its camera.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-/// An application that had never taken all that there was for so long does not keep up.
+/// The application counts as behind if it has not emptied its queue for this long.
 const KEEPS_UP_WITHIN: Duration = Duration::from_secs(3);
 
-/// How far an application is behind, and what it goes without.
+/// How far the application is behind its camera, and how many frames were skipped.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Lag {
-    /// How long the oldest frame has waited for the application, in steps of 100 ms; zero while it keeps up. More may wait at
-    /// the server.
+    /// How long the oldest queued frame has waited, in steps of 100 ms. Zero while the application keeps up. More
+    /// frames may be buffered at the server.
     pub behind: Duration,
-    /// Frames left out so far, as [`crate::StreamConfig::latest`] asks for.
+    /// The total number of frames skipped because of [`crate::StreamConfig::latest`].
     pub skipped: u64,
 }
 
-/// What waits for the application, by when it was ready.
+/// Tracks how long items have been queued for the application.
 pub(crate) struct Waiting {
     stream: String,
     since: VecDeque<Duration>,
-    /// When there was last nothing that waited.
+    /// The last time at which the queue was empty.
     kept_up: Duration,
     is_behind: bool,
     lag: watch::Sender<Lag>,
@@ -34,7 +34,7 @@ impl Waiting {
         Self { stream, since: VecDeque::new(), kept_up: Duration::ZERO, is_behind: false, lag }
     }
 
-    /// One more waits, beside `waiting` before it.
+    /// Records a new item. `waiting` is the number of items already in the queue.
     pub(crate) fn add(&mut self, now: Duration, waiting: usize) {
         self.taken(now, waiting);
         self.since.push_back(now);
@@ -47,8 +47,10 @@ impl Waiting {
         }
     }
 
-    /// To be called now and then; `excused` while frames come faster than a camera sends them, which does not bring back who is
-    /// behind. Says so once when the application falls behind, and once when it has caught up.
+    /// Updates [`Lag`], and logs once when the application falls behind or catches up. Call this periodically.
+    ///
+    /// Set `excused` while frames arrive faster than real time. The application then cannot become behind, but stays
+    /// behind if it already was.
     pub(crate) fn look(&mut self, now: Duration, waiting: usize, excused: bool) {
         self.taken(now, waiting);
         if excused && !self.is_behind {
@@ -61,7 +63,8 @@ impl Waiting {
             (false, true) => tracing::warn!(
                 stream,
                 ?waited,
-                "the application is slower than its camera, and falls behind; `latest` leaves frames out instead"
+                "the application is slower than its camera and is falling behind; set `latest` to skip \
+                 frames instead"
             ),
             (true, false) => tracing::warn!(stream, "the application has caught up with its camera"),
             _ => {}
@@ -76,7 +79,8 @@ impl Waiting {
 mod tests {
     use super::*;
 
-    /// Looks once a second at a camera of one frame a second, of which the application leaves `waiting` at each.
+    /// Simulates a 1 fps camera and returns the reported lag for each second. `waiting` gives the queue length at each
+    /// second.
     fn told(waiting: impl IntoIterator<Item = usize>, excused: impl Fn(u64) -> bool) -> Vec<u64> {
         let (lag, told) = watch::channel(Lag::default());
         let mut frames = Waiting::new("cam1".to_owned(), lag);
@@ -94,7 +98,7 @@ mod tests {
         assert_eq!(told([1, 2, 1, 2, 1, 2, 1], |_| false), [0; 7]);
         let falls_behind = [1, 2, 3, 4, 5, 6, 1, 2];
         assert_eq!(told(falls_behind, |_| false), [0, 0, 0, 3, 4, 5, 0, 0]);
-        assert_eq!(told(falls_behind, |_| true), [0; 8], "a recording comes as fast as it is taken");
-        assert_eq!(told(falls_behind, |second| second > 4), [0, 0, 0, 3, 4, 5, 0, 0], "it was behind before");
+        assert_eq!(told(falls_behind, |_| true), [0; 8], "a backlog from a recording is not lag");
+        assert_eq!(told(falls_behind, |second| second > 4), [0, 0, 0, 3, 4, 5, 0, 0], "existing lag is not excused");
     }
 }

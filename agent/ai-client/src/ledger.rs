@@ -1,4 +1,4 @@
-//! Frames handed over and frames finished with: what a checkpoint is made of.
+//! Tracks which frames were delivered and which the application has processed. Checkpoints are built from this record.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,34 +10,35 @@ use crate::config::LARGEST_BUFFER;
 use crate::lock;
 use crate::resume::HandedOver;
 
-/// Frames that an application may still be busy with. At 25 fps 4096 are 164 s.
+/// The number of recent frames that are always kept. 4096 frames are 164 s at 25 fps.
 const KEPT: usize = 4096;
 
-/// The same of one that is behind, with all that may wait for it; older ones cannot be finished with any more.
+/// The maximum number of frames kept for a slow application, including a full queue. Older frames can no longer become
+/// a checkpoint.
 const MOST: usize = LARGEST_BUFFER + KEPT;
 
-/// Frames of a checkpoint: enough to find the place of the last in a scene that moves.
+/// The number of frames in a checkpoint. This is enough to locate the last frame unless the scene is static.
 const IN_CHECKPOINT: usize = 16;
 
-/// Shared by the session, which notes frames, the frames themselves, and the task that writes checkpoints. Locked for a
-/// push or a copy of some 16 entries.
+/// The record of delivered frames, shared by the session, the frames and the checkpoint writer. The lock is held only
+/// for a push or a copy of about 16 entries.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     frames: Mutex<Frames>,
-    /// Number of the newest frame finished with, counted from 1; 0 while there is none.
+    /// The 1-based number of the newest processed frame, or 0 if there is none.
     done: AtomicU64,
-    /// A frame was finished with.
+    /// Notified when `done` advances.
     pub changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Frames {
     known: VecDeque<HandedOver>,
-    /// Frames noted in all: number of the newest.
+    /// The total number of frames recorded, which is also the number of the newest frame.
     count: u64,
 }
 
-/// A frame's entry.
+/// The handle through which a frame is marked as processed.
 #[derive(Debug, Clone)]
 pub(crate) struct LedgerEntry {
     ledger: Arc<Ledger>,
@@ -45,7 +46,7 @@ pub(crate) struct LedgerEntry {
 }
 
 impl LedgerEntry {
-    /// This frame and all before it are finished with.
+    /// Marks this frame and all earlier frames as processed.
     pub(crate) fn done(&self) {
         if self.ledger.done.fetch_max(self.number, Ordering::Relaxed) < self.number {
             self.ledger.changed.notify_one();
@@ -54,7 +55,7 @@ impl LedgerEntry {
 }
 
 impl Ledger {
-    /// Frames of an earlier life, oldest first.
+    /// Loads the processed frames of an earlier run, oldest first.
     pub(crate) fn begin_with(&self, known: impl IntoIterator<Item = HandedOver>) {
         let mut frames = lock(&self.frames);
         frames.known.extend(known);
@@ -62,7 +63,7 @@ impl Ledger {
         self.done.store(frames.count, Ordering::Relaxed);
     }
 
-    /// The next frame handed over.
+    /// Records the next delivered frame.
     pub(crate) fn note(self: &Arc<Self>, known: HandedOver) -> LedgerEntry {
         let mut frames = lock(&self.frames);
         frames.known.push_back(known);
@@ -75,12 +76,13 @@ impl Ledger {
         LedgerEntry { ledger: Arc::clone(self), number: frames.count }
     }
 
-    /// Number of the newest frame finished with.
+    /// Returns the number of the newest processed frame.
     pub(crate) fn done(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }
 
-    /// The frames up to that one, the last ones only; empty when it is too long ago.
+    /// Returns up to `IN_CHECKPOINT` frames that end at frame `number`. The result is empty if that frame has been
+    /// discarded.
     pub(crate) fn up_to(&self, number: u64) -> Vec<HandedOver> {
         let frames = lock(&self.frames);
         let newer = usize::try_from(frames.count.saturating_sub(number)).unwrap_or(usize::MAX);

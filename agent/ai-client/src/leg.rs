@@ -1,4 +1,5 @@
-//! One RTSP connection: opened over TCP with the leg's id in the URL, read packet by packet, closed with TEARDOWN.
+//! One RTSP connection (a leg). It is opened over TCP with the leg's ID in the URL, read packet by packet, and closed
+//! with TEARDOWN.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -28,25 +29,27 @@ use crate::tunnel;
 /// How long closing waits for the answer to TEARDOWN.
 const TEARDOWN: Duration = Duration::from_secs(1);
 
-/// A node that has the stream answers sooner; of one that does not, it is looked whether it can be reached ...
+/// If a leg has not opened after this long, a second connection probes whether the server is reachable. A node that
+/// already has the stream responds sooner.
 const ANSWERS_SOON: Duration = Duration::from_secs(1);
-/// ... within this time: a connection within a site takes milliseconds, and a lost packet is sent again after one second.
+/// The probe's connect timeout. Connecting within a site takes milliseconds, and a lost SYN is retransmitted after one
+/// second.
 const CONNECT: Duration = Duration::from_millis(1500);
 
-/// Until it says a word: longer, since its machine may be busy.
+/// How long the probe waits for the first byte of a response. This allows for a busy machine.
 const SAYS_WITHIN: Duration = Duration::from_secs(3);
 
-/// All nodes have heard by then who has a stream that has just changed its owner.
+/// The time that gossip needs to inform all nodes of a stream's new owner.
 const HEARD_BY_ALL: Duration = Duration::from_secs(1);
 
-/// Packets in a row whose numbers the connection had passed already; more are a camera that counts anew. A camera that
-/// sends packets twice has one of these after each good one.
+/// The maximum number of consecutive packets with old sequence numbers. More than this means that the camera restarted
+/// its numbering. A camera that duplicates packets sends only one after each new packet.
 const MOST_REPEATS: u32 = 64;
 
-/// Port of `rtsp://` where the URL has none (RFC 7826).
+/// The default port for `rtsp://` (RFC 7826).
 const RTSP_PORT: u16 = 554;
 
-/// Port of `rtsps://` where the URL has none (as in MediaMTX; RFC 7826 has 322).
+/// The default port for `rtsps://`. This follows MediaMTX, whereas RFC 7826 specifies 322.
 const RTSPS_PORT: u16 = 8322;
 
 /// A stream with more tracks than this is refused; cameras have two or three.
@@ -54,39 +57,40 @@ const MOST_TRACKS: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LegError {
-    /// Only the first line: retina adds the connection's details on more.
+    /// Only the first line is displayed, because retina appends connection details on further lines.
     #[error("{}", .0.to_string().lines().next().unwrap_or_default())]
     Rtsp(#[from] retina::Error),
-    #[error("the server asks for user and password, and none are configured (401)")]
+    #[error("the server requires a user and password, but none are configured (401)")]
     WantsCredentials,
-    #[error("nobody publishes it there (404)")]
+    #[error("the stream is not published on this server (404)")]
     NotPublished,
-    #[error("the server refuses this user and password (401)")]
+    #[error("the server rejected the user and password (401)")]
     WrongCredentials,
     #[error("{address}: {why}")]
     Tunnel { address: String, why: std::io::Error },
     #[error("RTSPS at {address}: {why}")]
     Tls { address: String, why: std::io::Error },
-    /// Not a word comes from there, as behind a firewall.
+    /// The address does not respond at all, for example because of a firewall.
     #[error("{address} cannot be reached: {why}")]
     Unreachable { address: String, why: std::io::Error },
-    #[error("it offers no track that can be read")]
+    #[error("the server offers no readable track")]
     NoTracks,
-    #[error("it offers {0} tracks, more than {MOST_TRACKS}")]
+    #[error("the server offers {0} tracks, more than the maximum of {MOST_TRACKS}")]
     TooManyTracks(usize),
-    #[error("its tracks are not those of the stream that was opened: {0}")]
+    #[error("the tracks have changed since the stream was opened: {0}")]
     OtherTracks(String),
-    #[error("{0:?} is no host:port")]
+    #[error("{0:?} is not a valid host:port")]
     BadAddress(String),
 }
 
 impl LegError {
-    /// The same is said to the next who comes with this login.
+    /// Returns whether this is an authentication failure, which a retry with the same credentials would repeat.
     pub(crate) const fn is_refusal(&self) -> bool {
         matches!(self, Self::WantsCredentials | Self::WrongCredentials)
     }
 
-    /// The camera may be off: nobody publishes the stream there. MediaMTX answers 400 where it has waited for another server.
+    /// Returns whether the error suggests that the stream is not published. MediaMTX responds with 400 if it timed out
+    /// waiting for an upstream server.
     pub(crate) fn may_be_off(&self) -> bool {
         match self {
             Self::NotPublished => true,
@@ -111,17 +115,18 @@ pub(crate) enum LegItem {
     Report { track: usize, ntp: u64, rtp: u32 },
 }
 
-/// A leg that plays.
+/// A leg in the playing state.
 pub(crate) struct Leg {
     session: Session<Playing>,
-    /// From retina's stream index to the stream's track.
+    /// Maps retina's stream index to the stream's track index.
     tracks: Vec<Option<usize>>,
     group: Arc<SessionGroup>,
-    /// Packets in a row that came before.
+    /// The number of consecutive duplicate packets.
     repeats: u32,
 }
 
-/// `rtsp://host:port/STREAM?worker=ID&leg=UUID`: the agents find worker and leg in the query of the session list.
+/// Builds `rtsp://host:port/STREAM?worker=ID&leg=UUID`. Agents read the worker and leg IDs from the query in MediaMTX's
+/// session list.
 pub(crate) fn leg_url(base: &Url, stream: &StreamName, worker: &WorkerId, leg: &LegId) -> Url {
     let mut url = base.clone();
     // Ids hold only characters that need no escape.
@@ -131,8 +136,10 @@ pub(crate) fn leg_url(base: &Url, stream: &StreamName, worker: &WorkerId, leg: &
 }
 
 impl Leg {
-    /// Connects and begins to play. `wanted` are the stream's tracks, empty for its first leg; those of this leg are
-    /// matched to them by media type and order, and given as this leg's server describes them. Not bounded in time: the caller drops it when it takes too long.
+    /// Connects and starts playing. Returns the leg and its tracks as this server describes them.
+    ///
+    /// `wanted` holds the stream's tracks, or is empty for the first leg. The server's tracks are matched to them by
+    /// media type and order. There is no timeout, so the caller must apply one.
     pub(crate) async fn open(
         settings: &CheckedConfig,
         target: &Target,
@@ -178,7 +185,7 @@ impl Leg {
         let mut url = leg_url(&base, &settings.stream, &settings.worker, id);
         if *target == Target::Apart {
             tokio::time::sleep(HEARD_BY_ALL).await;
-            // The load balancer then does not lead by the stream alone, but by all of the URL.
+            // With `apart`, the load balancer hashes the whole URL instead of only the stream name.
             url.set_query(url.query().map(|query| format!("{query}&apart")).as_deref());
         }
         if let Some(follow) = &settings.given.follow {
@@ -222,12 +229,12 @@ impl Leg {
         Ok((Self { session, tracks, group, repeats: 0 }, described))
     }
 
-    /// The next packet or report; `None` when the server ended the session.
+    /// Polls for the next packet or sender report. Returns `None` when the server ends the session.
     pub(crate) fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<LegItem, LegError>>> {
         loop {
             let item = match ready!(Pin::new(&mut self.session).poll_next(context)) {
                 None => return Poll::Ready(None),
-                // retina takes a packet that comes twice for an error, and goes on when asked for the next.
+                // retina reports a duplicate packet as an error, but the session can continue.
                 Some(Err(error)) if self.repeats < MOST_REPEATS && is_repeat(&error) => {
                     self.repeats += 1;
                     continue;
@@ -262,7 +269,7 @@ impl Leg {
         }
     }
 
-    /// Says TEARDOWN and waits a little for the answer.
+    /// Sends TEARDOWN and waits briefly for the response.
     pub(crate) async fn close(self) {
         let group = self.group.clone();
         // Dropping the session makes retina send TEARDOWN from a task of its own.
@@ -273,12 +280,13 @@ impl Leg {
     }
 }
 
-/// retina's errors have no kinds, only texts.
+/// Detects a duplicate packet by its message text, because retina does not expose error kinds.
 fn is_repeat(error: &retina::Error) -> bool {
     error.to_string().starts_with("Out-of-order packet")
 }
 
-/// Ends when a server that does not answer cannot even be connected to. One that has to fetch the stream takes long as well.
+/// Probes a server that is slow to open, and completes only if the server is unreachable. A server that is merely
+/// pulling the stream keeps this future pending.
 async fn unreachable(settings: &CheckedConfig, target: &Target, pass: Option<&Pass>) -> LegError {
     let address = match (pass, target) {
         (Some(Pass { is_tunnel: true, .. }), _) => return std::future::pending().await,
@@ -292,7 +300,7 @@ async fn unreachable(settings: &CheckedConfig, target: &Target, pass: Option<&Pa
             if !is_node || answers(stream, settings.tls.as_ref()).await {
                 return std::future::pending().await;
             }
-            std::io::Error::new(std::io::ErrorKind::TimedOut, "it takes connections, and says nothing")
+            std::io::Error::new(std::io::ErrorKind::TimedOut, "the server accepts connections but does not respond")
         }
         Ok(Err(error)) => error,
         Err(_) => std::io::ErrorKind::TimedOut.into(),
@@ -300,8 +308,8 @@ async fn unreachable(settings: &CheckedConfig, target: &Target, pass: Option<&Pa
     LegError::Unreachable { address, why }
 }
 
-/// What stands before a node that is out of reach may take connections in its place. A server says at once what it can do, also while
-/// it fetches a stream.
+/// Returns whether the server responds in time to OPTIONS or to a TLS handshake. A proxy may accept connections for an
+/// unreachable node, whereas a real server responds immediately, even while it pulls a stream.
 async fn answers(mut stream: TcpStream, tls: Option<&Tls>) -> bool {
     let asked = async {
         if let Some(tls) = tls {
@@ -319,12 +327,13 @@ fn address_of(url: &Url, has_tls: bool) -> String {
     format!("{}:{port}", url.host_str().unwrap_or_default())
 }
 
-/// The server has described the stream, and retina makes nothing of that: the camera may name itself in Latin-1 or GBK.
+/// Returns whether DESCRIBE succeeded but retina could not parse the SDP. Some cameras write their name in Latin-1 or
+/// GBK.
 fn is_unreadable(error: &retina::Error) -> bool {
     error.status_code() == Some(200)
 }
 
-/// The same URL at a tunnel, behind which descriptions are ASCII.
+/// Redirects the URL to a local tunnel that rewrites the SDP to ASCII.
 async fn through_plain_tunnel(mut url: Url) -> Result<Url, LegError> {
     let (host, port) = (url.host_str().unwrap_or_default(), url.port().unwrap_or(RTSP_PORT));
     let told = |why| LegError::Tunnel { address: format!("{host}:{port}"), why };
@@ -345,7 +354,7 @@ async fn pass(entrance: &dyn Entrance, target: &Target) -> Result<Pass, LegError
     entrance.pass(node, apart).await.map_err(told)
 }
 
-/// The address under which retina reaches a server behind TLS.
+/// Opens a local TLS tunnel to the server and returns the plain RTSP URL for retina to use.
 async fn through_tunnel(tls: &Tls, base: &Url) -> Result<Url, LegError> {
     let (host, port) = (base.host_str().unwrap_or_default(), base.port().unwrap_or(RTSPS_PORT));
     let told = |why| LegError::Tls { address: format!("{host}:{port}"), why };
@@ -354,7 +363,7 @@ async fn through_tunnel(tls: &Tls, base: &Url) -> Result<Url, LegError> {
     Url::parse(&url).map_err(|_| LegError::BadAddress(url))
 }
 
-/// Permissive where real servers differ; the stitch looks at the packets themselves.
+/// Returns permissive options, because real servers vary and the stitch validates the packets itself.
 fn play_options() -> PlayOptions {
     PlayOptions::default()
         .initial_timestamp(InitialTimestampPolicy::Permissive)
@@ -380,9 +389,10 @@ fn track(stream: &retina::client::Stream) -> Track {
     }
 }
 
-/// What the SDP says of each track's format. retina leaves out medias that it cannot read, so they are matched in order.
+/// Fills in each track's `rtpmap` and `fmtp` from the SDP. retina omits media that it cannot parse, so tracks are
+/// matched in order by type and payload type.
 fn with_formats(mut tracks: Vec<Track>, sdp: &[u8]) -> Vec<Track> {
-    // retina's parser takes more than this one; the tracks are read all the same.
+    // retina's parser accepts SDPs that this parser rejects. The tracks are usable without the formats.
     let Ok(sdp) = sdp_types::Session::parse(sdp) else { return tracks };
     let mut medias = sdp.medias.iter();
     for track in &mut tracks {
@@ -408,7 +418,7 @@ fn with_parameter_sets(mut tracks: Vec<Track>, session: &Session<Described>) -> 
     tracks
 }
 
-/// For each offered track, which of the wanted ones it is. All are taken when none is wanted yet.
+/// Maps each offered track to its index in `wanted`. If `wanted` is empty, all offered tracks are accepted.
 fn matched(offered: &[Track], wanted: &[Track]) -> Result<Vec<Option<usize>>, LegError> {
     if offered.is_empty() {
         return Err(LegError::NoTracks);
@@ -434,8 +444,8 @@ fn matched(offered: &[Track], wanted: &[Track]) -> Result<Vec<Option<usize>>, Le
     Ok(found)
 }
 
-/// What a decoder is set up with, in words that are alike however a server writes it. Frames of sound do not say it themselves: it has
-/// channels (RFC 8866, section 6.6), and AAC a `config` (RFC 3640, section 4.1).
+/// Describes the decoder settings of a track in a normalized form. For audio this includes the channel count (RFC 8866,
+/// section 6.6) and the AAC `config` (RFC 3640, section 4.1), because audio frames do not carry them.
 fn format_of(track: &Track) -> String {
     if track.media != "audio" {
         return track.to_string();
@@ -541,7 +551,7 @@ mod tests {
         assert!(refusal(pcma(Some("PCMA/8000/2")), pcma(None)).is_some());
         assert_eq!(refusal(aac("mode=AAC-hbr;Config=11B0"), aac("config=11b0; profile-level-id=1")), None);
         assert_eq!(refusal(pcma(Some("PCMA/8000/1")), pcma(None)), None);
-        // Video says it in its frames.
+        // Video carries its configuration in-band, so a different `fmtp` is accepted.
         let video = |fmtp: &str| Track { fmtp: Some(fmtp.to_owned()), ..track("video", "mp4v-es") };
         assert_eq!(refusal(video("config=01"), video("config=02")), None);
     }

@@ -1,4 +1,5 @@
-//! What to do about notices, orders, and legs that come and go. Pure: no sockets, no clock.
+//! The state machine that decides which node a stream reads from. It reacts to drain notices, move commands and failed
+//! legs, and uses no sockets or clock.
 //!
 //! ```text
 //!            Opened      Packets          Covered
@@ -7,8 +8,8 @@
 //!     |                                    none left: back-off and the stable URL when nothing delivers,
 //!  Waiting (back-off) <-----------------   else the worker stays where it is and says so
 //! ```
-//! Architecture invariant: a leg that delivers is never closed before its successor covers it. Reading and joining
-//! frames is not known here; [`crate::session`] performs the [`Action`]s and reports what came of them as [`Input`]s.
+//! A leg that delivers frames is never closed before its successor covers it. This module does not handle frames.
+//! [`crate::session`] performs the [`Action`]s and reports the results as [`Input`]s.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,53 +26,53 @@ use following::Goal;
 use memory::{Kind, Memory};
 pub(crate) use targets::Target;
 
-/// First wait after a failure to connect, doubled up to [`LONGEST_WAIT`].
+/// The initial reconnect delay. It doubles after each failure, up to [`MAX_BACKOFF`].
 const FIRST_WAIT: Duration = Duration::from_millis(50);
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
-/// A leg that lived this long was a success: the next loss is answered without a wait.
+/// A leg that lasted this long resets the back-off, so it is replaced without delay.
 const STEADY: Duration = Duration::from_secs(5);
 
-/// Who bridges a change of its camera's owner and is not ordered back goes back by itself: after this long, or as soon
-/// as the drain that asked for it is over.
+/// A worker that bridges to a camera's new owner returns to the stable URL after this long, unless it is told to return
+/// sooner or the drain ends.
 const BRIDGE_FOR: Duration = Duration::from_secs(180);
 
-/// A way back that failed is tried again after this long.
+/// The delay before retrying a failed return from a bridge.
 const BACK_AGAIN: Duration = Duration::from_secs(10);
 
-/// Errors kept for the text of a failure.
+/// The number of errors kept for the failure message.
 const ERRORS_KEPT: usize = 8;
 
-/// What happened.
+/// An event that the state machine reacts to.
 #[derive(Debug, Clone)]
 pub(crate) enum Input<'a> {
     Event(&'a FleetEvent),
     /// The server has answered PLAY.
     Opened(&'a LegId),
-    /// It could not be opened.
+    /// The leg could not be opened.
     Refused(&'a LegId, String),
-    /// Its address does not answer at all.
+    /// The leg's address does not respond at all.
     Unreachable(&'a LegId, String),
-    /// Its first packet came.
+    /// The leg delivered its first packet.
     Packets(&'a LegId),
-    /// Every track of it is joined; the leg before it is not needed any more.
+    /// All tracks of the leg are aligned, so the previous leg is no longer needed.
     Covered(&'a LegId),
-    /// It was open and is gone.
+    /// An open leg has ended.
     Ended(&'a LegId, String),
-    /// Move the current leg there, though nobody drains: it stays when none of these takes it.
+    /// Move to one of these targets without a drain. The current leg stays if all of them fail.
     Elsewhere(VecDeque<Target>),
     /// A deadline may have passed.
     Tick,
 }
 
-/// What to do.
+/// A step for the session to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
     Open {
         leg: LegId,
         target: Target,
     },
-    /// Close it, or stop opening it.
+    /// Close the leg, or cancel opening it.
     Close {
         leg: LegId,
     },
@@ -85,7 +86,7 @@ pub(crate) enum Action {
         new_leg: LegId,
         to: Option<NodeId>,
     },
-    /// The leg ended with its camera's connection, of which the drain had told, and another brings frames again.
+    /// The leg ended because a drain disconnected its camera, as announced, and a new leg now delivers frames.
     Returned {
         drain: DrainId,
         leg: LegId,
@@ -96,7 +97,7 @@ pub(crate) enum Action {
         leg: LegId,
         why: String,
     },
-    /// Another leg delivers in the place of one that was lost, of which no drain had told.
+    /// A new leg has replaced a leg that was lost without a drain notice.
     Replaced,
 }
 
@@ -106,11 +107,11 @@ pub enum State {
     /// Nothing has been delivered yet.
     Opening,
     Live,
-    /// Live, and a second leg is being brought up to take over.
+    /// Frames are being delivered while a second leg prepares to take over.
     Moving,
-    /// No leg delivers; it tries to come back through the stable URL.
+    /// No leg is delivering frames, and the stream is reconnecting through the stable URL.
     Reconnecting,
-    /// Closed by the application, or given up.
+    /// The application closed the stream, or the stream failed permanently.
     Closed,
 }
 
@@ -129,22 +130,22 @@ enum Stage {
     Joining,
 }
 
-/// A leg that is to become the current one.
+/// An attempt to open a leg that will become the current leg.
 #[derive(Debug)]
 struct Attempt {
     leg: LegId,
     target: Target,
     stage: Stage,
-    /// When this stage has lasted too long, or the wait is over.
+    /// The time at which this stage times out or the back-off ends.
     deadline: Duration,
-    /// What asked for it; `None` when a leg was lost, or at the start.
+    /// The command that caused the attempt. `None` at startup and after a lost leg.
     order: Option<Order>,
-    /// Where else to try.
+    /// The remaining targets to try if this one fails.
     left: VecDeque<Target>,
     errors: VecDeque<String>,
 }
 
-/// The drain that wants a leg replaced, and why.
+/// A drain's command to replace a leg.
 #[derive(Debug, Clone)]
 struct Order {
     drain: DrainId,
@@ -152,37 +153,38 @@ struct Order {
     reason: MoveReason,
 }
 
-/// The current leg goes straight to its camera's new owner for a while.
+/// A temporary leg that reads directly from the camera's new owner.
 #[derive(Debug)]
 struct Bridge {
     drain: DrainId,
-    /// When it goes back without being told to.
+    /// The time at which the worker leaves the bridge without a command.
     until: Duration,
-    /// Legs that bridged for this drain, this one among them.
+    /// The number of bridging legs opened for this drain, including this one.
     moves: u32,
 }
 
 pub(crate) struct LegChange {
     limits: Limits,
     new_id: Box<dyn FnMut() -> LegId + Send>,
-    /// Where a leg that was lost is replaced: the stable URL, for all but a second leg.
+    /// The targets at which a lost leg is replaced. This is the stable URL, except for a redundant leg or when
+    /// following an owner.
     homes: VecDeque<Target>,
     current: Option<LegId>,
-    /// Where the current leg, or the one before it, was opened.
+    /// The target of the current leg, or of the last leg if there is none.
     reads_at: Option<Target>,
-    /// Whose leg this is to be, where an owner is followed.
+    /// The owner to read from, if the stream follows its owner.
     goal: Option<Goal>,
-    /// When the current leg became it.
+    /// The time at which the current leg took over.
     since: Duration,
-    /// How long the camera may send nothing: the first packet of a leg is waited for no less.
+    /// The longest expected pause between the camera's frames. A new leg waits at least this long for its first packet.
     longest_pause: Duration,
     attempt: Option<Attempt>,
-    /// Attempts in a row that led to nothing, or to a leg that did not last.
+    /// The number of consecutive attempts that failed or produced a short-lived leg.
     failures: u32,
-    /// Orders for a leg that is ours but cannot move yet.
+    /// Move commands for this stream's legs that cannot be carried out yet.
     orders: VecDeque<(DrainId, LegNotice)>,
     bridge: Option<Bridge>,
-    /// The camera of this leg will be disconnected, and publish elsewhere; said by this drain.
+    /// Set when a drain has announced that this leg's camera will be disconnected and will publish to another node.
     camera_leaves: Option<(DrainId, LegId)>,
     memory: Memory,
     ever_live: bool,
@@ -190,12 +192,13 @@ pub(crate) struct LegChange {
 }
 
 impl LegChange {
-    /// Begins with an attempt through the stable URL. `new_id` gives an id that no leg has had.
+    /// Creates the state machine and starts an attempt through the stable URL. `new_id` must return a unique ID on each
+    /// call.
     pub(crate) fn new(now: Duration, limits: Limits, new_id: Box<dyn FnMut() -> LegId + Send>) -> Self {
         Self::at(now, limits, new_id, VecDeque::from([Target::StableUrl]))
     }
 
-    /// The same for a leg that has places of its own.
+    /// Like [`Self::new`], but connects to `homes` instead of the stable URL.
     pub(crate) fn at(
         now: Duration,
         limits: Limits,
@@ -224,7 +227,7 @@ impl LegChange {
         new
     }
 
-    /// The leg that delivers.
+    /// Returns the leg that currently delivers frames.
     pub(crate) const fn current(&self) -> Option<&LegId> {
         self.current.as_ref()
     }
@@ -252,7 +255,7 @@ impl LegChange {
         }
     }
 
-    /// What has been decided since the last call.
+    /// Takes the actions that were queued since the last call.
     pub(crate) fn actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.actions)
     }
@@ -269,7 +272,7 @@ impl LegChange {
             }
             Input::Packets(leg) => self.packets(now, leg),
             Input::Covered(leg) => {
-                // Where nothing delivers, it is its first packet that promotes it, and not silence.
+                // Without a current leg, only a first packet promotes the attempt. Idle tracks also count as covered.
                 if self.current.is_some() && self.attempt_of(leg).is_some() {
                     self.promote(now);
                 }
@@ -299,7 +302,7 @@ impl LegChange {
         self.attempt.as_mut().filter(|attempt| attempt.leg == *leg && attempt.stage != Stage::Waiting)
     }
 
-    /// Those that name the current leg or the one that is to become it: two at most.
+    /// Returns the notices that name the current leg or the leg being opened, so at most two.
     fn ours(&self, named: &[LegNotice]) -> Vec<LegNotice> {
         let attempt = self.attempt.as_ref().map(|attempt| &attempt.leg);
         let is_ours = |leg: &LegId| self.current.as_ref() == Some(leg) || attempt == Some(leg);
@@ -332,7 +335,7 @@ impl LegChange {
                 self.begin_move(now);
             }
             EventKind::DrainCancelled { drain, .. } => {
-                // A move under way goes on: it loses nothing, and stopping it half way would gain nothing.
+                // A move in progress continues, because it loses no frames and aborting it gains nothing.
                 self.orders.retain(|(of, _)| of != drain);
                 self.camera_leaves.take_if(|(of, _)| of == drain);
                 self.over(now, drain);
@@ -344,7 +347,7 @@ impl LegChange {
         }
     }
 
-    /// Nobody will order a bridge of this drain back.
+    /// Marks a drain as ended. Its bridge expires immediately, because no command to return will arrive.
     fn over(&mut self, now: Duration, drain: &DrainId) {
         self.memory.over(drain);
         if let Some(bridge) = self.bridge.as_mut().filter(|bridge| bridge.drain == *drain) {
@@ -352,7 +355,7 @@ impl LegChange {
         }
     }
 
-    /// Starts the first order that names the current leg, unless a leg is being brought up already.
+    /// Starts the first command for the current leg, unless an attempt is already in progress.
     fn begin_move(&mut self, now: Duration) {
         let (Some(current), None) = (&self.current, &self.attempt) else { return };
         let Some(index) = self.orders.iter().position(|(_, named)| named.leg == *current) else { return };
@@ -398,7 +401,7 @@ impl LegChange {
         }
     }
 
-    /// The attempt's leg becomes the current one.
+    /// Makes the attempt's leg the current leg.
     fn promote(&mut self, now: Duration) {
         let Some(attempt) = self.attempt.take() else { return };
         let old = self.current.replace(attempt.leg.clone());
@@ -417,7 +420,7 @@ impl LegChange {
                     let until = if self.memory.is_over(&drain) { now } else { now.saturating_add(BRIDGE_FOR) };
                     Some(Bridge { drain: drain.clone(), until, moves })
                 }
-                // The owner that it bridges to hands the camera on: it is not at home there either.
+                // The bridged owner is itself handing the camera over, so the new leg is still a bridge.
                 MoveReason::NodeLeaves => bridge,
                 MoveReason::OwnerChanged | MoveReason::CameraLeaves => None,
             };
@@ -442,13 +445,13 @@ impl LegChange {
             match self.attempt.as_ref().map(|attempt| attempt.stage) {
                 None => self.reconnect(now, VecDeque::from([why])),
                 Some(Stage::Joining) => self.promote(now),
-                // It will be the current one with its first packet.
+                // The pending leg becomes current when its first packet arrives.
                 Some(_) => {}
             }
         }
     }
 
-    /// The attempt failed.
+    /// Handles a failed attempt by trying the next target, or by reporting the failure if none is left.
     fn next_target(&mut self, now: Duration, why: String) {
         let Some(mut attempt) = self.attempt.take() else { return };
         self.actions.push(Action::Close { leg: attempt.leg });
@@ -466,7 +469,7 @@ impl LegChange {
             bridge.until = bridge.until.max(now.saturating_add(BACK_AGAIN));
         }
         if let Some(Order { drain, leg, .. }) = attempt.order {
-            // A later order for the same leg, with other candidates, is to be tried.
+            // Allow a later command for the same leg, which may name other candidates.
             self.memory.forget(&drain, &leg, Kind::Move);
             self.actions.push(Action::Failed { drain, leg, why: joined(&attempt.errors) });
         }
@@ -486,14 +489,14 @@ impl LegChange {
         self.longest_pause = pause;
     }
 
-    /// Through the stable URL, or wherever its homes are.
+    /// Opens a leg at the first of `homes`, which is normally the stable URL.
     fn open_home(&mut self, now: Duration, errors: VecDeque<String>) {
         let mut left = self.homes.clone();
         let target = left.pop_front().unwrap_or(Target::StableUrl);
         self.open(now, target, None, left, errors);
     }
 
-    /// After a wait that grows with the failures in a row.
+    /// Reconnects after an exponential back-off.
     fn reconnect(&mut self, now: Duration, errors: VecDeque<String>) {
         if self.failures == 0 {
             return self.open_home(now, errors);
@@ -524,7 +527,7 @@ impl LegChange {
             Stage::Joining => {
                 self.next_target(
                     now,
-                    format!("its frames did not join the old leg's in {:?}", self.limits.cover_timeout),
+                    format!("the new leg did not align with the old leg in {:?}", self.limits.cover_timeout),
                 );
             }
         }

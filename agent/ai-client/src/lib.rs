@@ -1,4 +1,5 @@
-//! The AI worker library: a stream of frames of one camera that survives planned moves.
+//! The client library for AI workers. It reads one camera's frames from an mtxfleet cluster and loses none when nodes
+//! are drained.
 //!
 //! ```no_run
 //! use mtxfleet_ai_client::{Item, Stream, StreamConfig};
@@ -20,29 +21,31 @@
 //! # }
 //! ```
 //!
-//! When a distribution node drains it names the legs (RTSP connections) of workers that read from it, and later asks
-//! them to move. The worker then opens a leg at another node, runs both for a moment, joins them in
-//! [`mtxfleet_stitch`], and closes the old one: every frame comes once, in order, none is missing. When a node dies
-//! instead, the worker comes back through the stable URL, and [`Item::Discontinuity`] tells what is missing.
+//! When a distribution node drains, it asks the workers that read from it to move. The library opens a second leg (RTSP
+//! connection) to another node, merges both legs with [`mtxfleet_stitch`], and then closes the old leg. Every frame is
+//! delivered exactly once and in order. If a node crashes instead, the library reconnects through the stable URL, and
+//! [`Item::Discontinuity`] reports any missing frames.
 //!
-//! The module tree in reading order: [`config`] and [`frame`] are the outside; `session` is the one task that owns a
-//! stream; `leg_change` (pure) decides where it reads; `resume` (pure) joins recordings to it, which `playback` reads, in
-//! `fmp4`, and `replay` drives ([`segment`] is what agents know of their files); `following` reads from owners instead; `leg` is RTSP (through `tls` or a `tunnel` where it must be, and by an `entrance` where there is one), `running` the legs that play; `assembly` the stitch with `wall` and `pace`, and `budget` what it may hold; `items` is the way to the application, of the [`newest`] where it asks for those, and `lag` says when it is slow, `outage` when nothing comes; `notices` (with
-//! `sse`), which all streams of a process are `sharing`, and `uplink` speak with the fleet, through `shared_redis` or an `agent`;
-//! `vouching` knows whom orders may name, and `access` tries whether all of that works.
+//! Start with [`Stream`] and [`StreamConfig`]. Internally, these are the main modules:
+//!
+//! - `session` is the task that owns a stream.
+//! - `leg_change` decides which node to read from, and `leg` runs each RTSP connection.
+//! - `assembly` merges the legs into frames, and `items` queues them for the application.
+//! - `resume`, `replay` and `playback` fill gaps from recordings.
+//! - `notices` receives drain notices, and `uplink` reports to the fleet through Redis or an agent.
 
 pub mod checkpoint;
 pub mod config;
 pub mod frame;
-/// For the agent's fuzz targets; no part of what programs are promised.
+/// Used by the agent's fuzz targets. Not part of the public API.
 #[doc(hidden)]
 pub mod fuzzing;
 mod login;
 pub mod metrics;
-/// For the relay, whose readers may be slow as well; no part of what programs are promised.
+/// Used by the relay to handle slow readers. Not part of the public API.
 #[doc(hidden)]
 pub mod newest;
-/// For the agents, which hand segments out; no part of what programs are promised.
+/// Used by the agent to serve recording segments. Not part of the public API.
 #[doc(hidden)]
 pub mod segment;
 
@@ -93,19 +96,19 @@ pub use leg_change::State;
 pub use metrics::{Metrics, MetricsListener};
 pub use mtxfleet_wire::{LegId, StitchCounters};
 pub use stream::{Error, ReplayStatus, Status, Stream};
-/// For the agent, which asks cameras behind `rtsps://`, and its own server where that speaks nothing else.
+/// Used by the agent to connect to cameras and to its own MediaMTX over `rtsps://`. Not part of the public API.
 #[doc(hidden)]
 pub use tls::Tls;
-/// For the load balancer; no part of what programs are promised.
+/// Used by the load balancer. Not part of the public API.
 #[doc(hidden)]
 pub use tunnel::open as open_tunnel;
 
-/// A task of the stream that this one is of: what it logs names that, too.
+/// Spawns a task in the current tracing span, so that its log lines name the stream.
 fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> tokio::task::JoinHandle<T> {
     tokio::spawn(tracing::Instrument::in_current_span(task))
 }
 
-/// Also after a panic: one stream's is not the end of the others.
+/// Locks a mutex and ignores poisoning, so that a panic in one stream does not affect the others.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

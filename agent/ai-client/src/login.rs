@@ -1,4 +1,5 @@
-//! Recordings are asked for with the worker's token. In a strict fleet that opens what the worker's login may watch, and no more.
+//! Authenticates requests for recordings with the worker token. In a strict fleet, the agent also requires the worker's
+//! RTSP credentials and serves only the streams that they may read.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -9,7 +10,8 @@ use reqwest::{RequestBuilder, Response};
 
 use crate::config::{CheckedConfig, Credentials};
 
-/// The login is shown once an agent has asked for it: the way to agents may be in clear where that to streams is not.
+/// Sends a request with the worker token. The RTSP credentials are added only after an agent has asked for them,
+/// because the connection to agents may be unencrypted even if RTSP uses TLS.
 pub(crate) async fn send(settings: &CheckedConfig, request: RequestBuilder) -> reqwest::Result<Response> {
     let Some(token) = settings.token() else { return request.send().await };
     let request = request.bearer_auth(token);

@@ -1,5 +1,5 @@
-//! A worker's figures in Prometheus's text format, of all its streams: to be put on a page of the application's own, or
-//! served on a port of theirs.
+//! Renders the metrics of a worker's streams in Prometheus text format. Include them in your own metrics page, or serve
+//! them on a separate port.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -13,16 +13,16 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{Lag, State, Status, Stream, lock};
 
-/// Connections to the listener at a time; Prometheus needs one.
+/// The maximum number of concurrent connections to the listener. Prometheus needs only one.
 const CONNECTIONS: usize = 16;
 
-/// For a whole request and its answer.
+/// The timeout for reading a request and writing its response.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Bytes of a request's head.
+/// The maximum size of a request's headers in bytes.
 const HEAD: usize = 8 * 1024;
 
-/// Figures of streams, kept while they are open. Cloned, it is the same collection.
+/// Collects the metrics of open streams. Clones share the same collection.
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
     streams: Arc<Mutex<Vec<Followed>>>,
@@ -36,7 +36,7 @@ struct Followed {
     lag: watch::Receiver<Lag>,
 }
 
-/// Serves while it lives.
+/// An HTTP server for metrics. It stops when dropped.
 #[derive(Debug)]
 pub struct MetricsListener {
     address: SocketAddr,
@@ -44,11 +44,11 @@ pub struct MetricsListener {
 }
 
 impl MetricsListener {
-    /// Answers every request at `listen` with what `page` renders, Prometheus's text format 0.0.4, on the current tokio
-    /// runtime: for an application with figures of its own.
+    /// Serves the output of `page` (Prometheus text format 0.0.4) for every request to `listen`, on the current Tokio
+    /// runtime. Use this if the application has metrics of its own.
     ///
     /// # Errors
-    /// When the address cannot be bound.
+    /// Fails if the address cannot be bound.
     pub async fn start(listen: SocketAddr, page: impl Fn() -> String + Send + Sync + 'static) -> std::io::Result<Self> {
         let listener = TcpListener::bind(listen).await?;
         let address = listener.local_addr()?;
@@ -71,57 +71,57 @@ impl MetricsListener {
         Ok(Self { address, _task: AbortOnDropHandle::new(task) })
     }
 
-    /// Where it listens.
+    /// Returns the address that the listener is bound to.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-/// Name, kind, help, and the value; `None` is what is not known: it is left out.
+/// A metric's name, type, help text and getter. The metric is omitted if the getter returns `None`.
 type Figure = (&'static str, &'static str, &'static str, fn(&Status, &Lag) -> Option<f64>);
 
-/// The last ones are those of [`Lag`].
+/// The number of entries at the end of `METRICS` that come from [`Lag`].
 const OF_LAG: usize = 2;
 
 const FIGURES: [Figure; 14] = [
-    ("frames_total", "counter", "Frames handed over, those from recordings among them.", |s, _| {
+    ("frames_total", "counter", "Frames delivered, including frames from recordings.", |s, _| {
         Some(s.counters.frames as f64)
     }),
     ("handovers_total", "counter", "Moves from one leg to another.", |s, _| Some(s.counters.handovers as f64)),
-    ("unproven_handovers_total", "counter", "Moves of which it is not proven that nothing is missing.", |s, _| {
+    ("unproven_handovers_total", "counter", "Moves that may have lost or repeated frames.", |s, _| {
         Some(s.counters.unproven_handovers as f64)
     }),
-    ("lost_packets_total", "counter", "RTP packets known to be lost for good.", |s, _| {
+    ("lost_packets_total", "counter", "RTP packets known to be permanently lost.", |s, _| {
         Some(s.counters.lost_packets as f64)
     }),
     (
         "missed_frames_total",
         "counter",
-        "Frames that passed while no leg delivered, and that no recording gave back.",
+        "Frames missed while no leg was delivering and not recovered from a recording.",
         |s, _| Some(s.counters.missed_frames as f64),
     ),
-    ("duplicates_dropped_total", "counter", "Frames that came again over another leg, and were dropped.", |s, _| {
+    ("duplicates_dropped_total", "counter", "Frames dropped because another leg had already delivered them.", |s, _| {
         Some(s.counters.duplicates_dropped as f64)
     }),
     ("replayed_frames_total", "counter", "Frames that came from recordings.", |s, _| Some(s.counters.replayed as f64)),
     (
         "gap_seconds",
         "gauge",
-        "Longest pause between two frames in the last handover, less the frame interval.",
+        "Longest pause between two frames in the last handover, minus the frame interval.",
         |s, _| s.last_pause.map(|pause| pause.as_secs_f64()),
     ),
     (
         "backlog_seconds",
         "gauge",
-        "How far the worker is behind its camera while it reads a recording, or its application does not keep up; else 0.",
+        "How far the worker is behind its camera because of a replay or a slow application; otherwise 0.",
         |s, lag| Some(backlog(s, lag).unwrap_or_default().as_secs_f64()),
     ),
-    ("replay_rate", "gauge", "Seconds of recording handed over in a second while it is read; else 0.", |s, _| {
+    ("replay_rate", "gauge", "Seconds of recording delivered per second during a replay; otherwise 0.", |s, _| {
         s.replay.map_or(Some(0.0), |replay| replay.rate)
     }),
-    ("legs", "gauge", "RTSP connections that deliver.", |s, _| Some(s.legs as f64)),
-    ("up", "gauge", "1 while frames come, else 0.", |s, _| {
+    ("legs", "gauge", "RTSP connections that are delivering frames.", |s, _| Some(s.legs as f64)),
+    ("up", "gauge", "1 while frames are arriving; otherwise 0.", |s, _| {
         Some(f64::from(u8::from(matches!(s.state, State::Live | State::Moving))))
     }),
     (
@@ -133,24 +133,24 @@ const FIGURES: [Figure; 14] = [
     (
         "skipped_frames_total",
         "counter",
-        "Of the frames, those left out for an application that wants the newest.",
+        "Frames skipped to keep the application up to date with its camera.",
         |_, lag| Some(lag.skipped as f64),
     ),
 ];
 
-/// How far a worker is behind its camera, whatever the reason; `None` while it keeps up.
+/// Returns how far the worker is behind its camera for any reason, or `None` if it is keeping up.
 pub(crate) fn backlog(status: &Status, lag: &Lag) -> Option<Duration> {
     let behind = Some(lag.behind).filter(|behind| !behind.is_zero());
     status.replay.map(|replay| replay.backlog).max(behind)
 }
 
-/// Every figure that is known, by its name in Prometheus without `mtxfleet_worker_`.
+/// Returns every metric that has a value, by its Prometheus name without the `mtxfleet_worker_` prefix.
 pub fn figures(status: &Status, lag: &Lag) -> impl Iterator<Item = (&'static str, f64)> {
     FIGURES.iter().filter_map(move |(name, _, _, figure)| Some((*name, figure(status, lag)?)))
 }
 
 impl Status {
-    /// As [`figures`], without those of [`Lag`].
+    /// Like [`figures`], but without the metrics from [`Lag`].
     pub fn figures(&self) -> impl Iterator<Item = (&'static str, f64)> {
         let known = move |(name, _, _, figure): &Figure| Some((*name, figure(self, &Lag::default())?));
         FIGURES[..FIGURES.len() - OF_LAG].iter().filter_map(known)
@@ -158,7 +158,7 @@ impl Status {
 }
 
 impl Lag {
-    /// As [`figures`], those of this alone.
+    /// Like [`figures`], but only the metrics from this `Lag`.
     pub fn figures(&self) -> impl Iterator<Item = (&'static str, f64)> {
         let known = move |(name, _, _, figure): &Figure| Some((*name, figure(&Status::opening(), self)?));
         FIGURES[FIGURES.len() - OF_LAG..].iter().filter_map(known)
@@ -166,19 +166,21 @@ impl Lag {
 }
 
 impl Metrics {
-    /// Follows a stream until it is closed, or another of the same worker and stream is added.
+    /// Adds a stream. It is removed when it closes or when another stream with the same worker and stream name is
+    /// added.
     pub fn add(&self, stream: &Stream) {
         let (worker, name) = stream.names();
         let (status, lag) = (stream.watch(), stream.watch_lag());
         let followed = Followed { worker: worker.to_owned(), stream: name.to_owned(), status, lag };
         let mut streams = lock(&self.streams);
-        // Also where nobody ever looks at the page. Two of the same names would be one series twice.
+        // Prune closed streams here too, in case `render` is never called. Streams with identical labels would produce
+        // duplicate series.
         let is_other = |other: &Followed| (&other.worker, &other.stream) != (&followed.worker, &followed.stream);
         streams.retain(|other| other.status.borrow().state != State::Closed && is_other(other));
         streams.push(followed);
     }
 
-    /// `mtxfleet_worker_...{worker="...",stream="..."} VALUE`, in Prometheus's text format 0.0.4.
+    /// Renders `mtxfleet_worker_...{worker="...",stream="..."} VALUE` lines in Prometheus text format 0.0.4.
     #[must_use]
     pub fn render(&self) -> String {
         let mut streams = lock(&self.streams);
@@ -190,10 +192,10 @@ impl Metrics {
         text
     }
 
-    /// Answers every request at `listen` with [`Metrics::render`], on the current tokio runtime.
+    /// Serves [`Metrics::render`] for every request to `listen`, on the current Tokio runtime.
     ///
     /// # Errors
-    /// When the address cannot be bound.
+    /// Fails if the address cannot be bound.
     pub async fn serve(&self, listen: SocketAddr) -> std::io::Result<MetricsListener> {
         let metrics = self.clone();
         MetricsListener::start(listen, move || metrics.render()).await
@@ -206,7 +208,7 @@ fn write(text: &mut String, (name, kind, help, figure): Figure, streams: &[Follo
     for followed in streams {
         let Followed { worker, stream, status, lag } = followed;
         let Some(value) = figure(&status.borrow(), &lag.borrow()) else { continue };
-        // Ids hold nothing that would have to be escaped.
+        // IDs contain no characters that need escaping.
         let _ = writeln!(text, "mtxfleet_worker_{name}{{worker=\"{worker}\",stream=\"{stream}\"}} {value}");
     }
 }

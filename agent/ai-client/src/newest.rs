@@ -1,34 +1,35 @@
-//! Newest first: frames that wait for somebody slower than their camera, and which of them are left out. Pure.
+//! A frame queue that skips old frames when its reader is slower than the camera. It does no I/O.
 //!
-//! Who is further behind than allowed goes on at the newest keyframe that waits, or at the next one to come: a decoder can
-//! make nothing of what lies between. Frames that stand alone, such as sound, are left out one by one.
+//! When the lag exceeds the limit, video resumes at the newest queued keyframe, or at the next one to arrive, because
+//! the frames in between cannot be decoded. Independent frames, such as audio, are skipped one by one.
 //!
-//! Who decodes all that it gets, and looks at the newest picture alone, need not wait: it gets what came since the last keyframe.
+//! A reader that decodes every frame but uses only the newest does not have to wait for a keyframe. It receives
+//! everything since the last keyframe.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// To decode what came in more time than this would take as long as the next keyframe does.
+/// The maximum backlog kept for a decoding reader. Decoding more would take as long as waiting for the next keyframe.
 const DECODED_AT_MOST: Duration = Duration::from_secs(20);
 
-/// Frames of one stream that wait; `T` is one with what belongs to it.
+/// The queued frames of one stream. `T` is a frame with any data that belongs to it.
 #[derive(Debug)]
 pub struct Newest<T> {
     latest: Duration,
-    /// Whoever takes them decodes all, for the newest picture.
+    /// True if the reader decodes every frame in order to reach the newest.
     decodes: bool,
     waiting: VecDeque<Waiting<T>>,
     tracks: Vec<Track>,
 }
 
-/// What a frame is for a decoder.
+/// The properties of a frame that determine whether it can be skipped.
 #[derive(Debug, Clone, Copy)]
 pub struct Kind {
     /// Index among the stream's tracks.
     pub track: usize,
-    /// Of a track of pictures.
+    /// True if the frame belongs to a video track.
     pub video: bool,
-    /// Decoding can begin here.
+    /// True if decoding can start at this frame.
     pub keyframe: bool,
 }
 
@@ -41,20 +42,21 @@ struct Waiting<T> {
 
 #[derive(Debug, Default)]
 struct Track {
-    /// What comes before the next keyframe is left out.
+    /// If true, frames are skipped until the next keyframe.
     waits_for_keyframe: bool,
-    /// Left out since a frame was last given.
+    /// The number of frames skipped since a frame was last returned.
     skipped: u64,
 }
 
 impl<T> Newest<T> {
-    /// What is given is at most `latest` older than the newest frame that came.
+    /// Creates a queue that returns frames at most `latest` older than the newest frame.
     #[must_use]
     pub const fn new(latest: Duration) -> Self {
         Self { latest, decodes: false, waiting: VecDeque::new(), tracks: Vec::new() }
     }
 
-    /// Says whether whoever takes them decodes all, for the newest picture. Gives back what is left out for it.
+    /// Sets whether the reader decodes every frame in order to reach the newest. Returns the frames skipped as a
+    /// result.
     pub fn set_decodes(&mut self, decodes: bool) -> Vec<T> {
         let mut left_out = Vec::new();
         let did = std::mem::replace(&mut self.decodes, decodes);
@@ -66,7 +68,7 @@ impl<T> Newest<T> {
         left_out
     }
 
-    /// The next frame. Gives back what is left out for it.
+    /// Adds a frame and returns the frames skipped as a result.
     pub fn push(&mut self, came: Instant, kind: Kind, item: T) -> Vec<T> {
         if self.tracks.len() <= kind.track {
             self.tracks.resize_with(kind.track + 1, Track::default);
@@ -85,7 +87,7 @@ impl<T> Newest<T> {
         left_out
     }
 
-    /// The next frame, and how many of its track were left out right before it.
+    /// Returns the next frame and the number of frames on its track that were skipped directly before it.
     pub fn pop(&mut self) -> Option<(T, u64)> {
         let Waiting { kind, item, .. } = self.waiting.pop_front()?;
         let skipped = self.tracks.get_mut(kind.track).map_or(0, |track| std::mem::take(&mut track.skipped));
@@ -125,8 +127,7 @@ mod tests {
     const SOUND: usize = 1;
     const GOP: u64 = 10;
 
-    /// A camera of 10 pictures a second with a keyframe in every [`GOP`], and sound: at `number` comes picture and sound of
-    /// that number.
+    /// A 10 fps camera with a keyframe every [`GOP`] frames. Each frame number produces one video and one audio frame.
     struct Camera(Instant, Newest<(usize, u64)>);
 
     impl Camera {
@@ -145,7 +146,7 @@ mod tests {
             }
         }
 
-        /// What is given next of a track: its number, and how many were left out.
+        /// Returns the number of the next frame on `track`, and how many frames were skipped before it.
         fn gives(&mut self, track: usize) -> Option<(u64, u64)> {
             loop {
                 let ((of, number), skipped) = self.1.pop()?;
@@ -192,7 +193,7 @@ mod tests {
         assert_eq!(camera.gives(VIDEO), Some((1, 0)), "and so on, up to the newest");
         camera.sends(9..28);
         assert_eq!(camera.gives(VIDEO), Some((20, 18)));
-        // Then somebody wants frames, and no older ones than it said.
+        // Switching back to a plain reader enforces the normal age limit.
         assert_eq!(camera.1.set_decodes(false).len(), 7);
         assert_eq!(camera.gives(VIDEO), None);
         camera.sends(28..31);

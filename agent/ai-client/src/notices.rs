@@ -1,11 +1,10 @@
-//! Where events come from: the event stream of one agent, and Redis while no agent tells any.
+//! Receives fleet events from one agent's event stream, and falls back to Redis while no agent is available.
 //!
-//! Agents come first, since a Redis that answers may know nothing of this fleet's drains: it may be another's, or the draining node
-//! does not reach it.
+//! Agents are preferred because a reachable Redis may still know nothing about this fleet's drains. It may belong to
+//! another fleet, or the draining node may be unable to reach it.
 //!
-//! Pub/sub forgets who was away, so after each connection the event log is read from the last entry seen. It is read
-//! every few seconds too: that finds a connection that died without a word. What comes twice is sorted out by whoever
-//! receives it.
+//! Redis pub/sub does not keep messages for disconnected clients, so the event log is read after each connection. It is
+//! also polled every few seconds, which detects dead connections. Receivers discard duplicate events.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -23,33 +22,33 @@ use url::Url;
 use crate::config::CheckedConfig;
 use crate::sse::{self, SseError};
 
-/// How often the event log is read beside pub/sub.
+/// How often the event log is polled in addition to pub/sub.
 const LOG_EVERY: Duration = Duration::from_secs(3);
 
-/// Entries read at once.
+/// The number of log entries read per request.
 const LOG_PAGE: usize = 256;
 
-/// At the first connection the last minute is read: what is older cannot name a leg of ours.
+/// How far back the log is read on the first connection. Older events cannot concern this worker's legs.
 const LOOK_BACK_MS: u64 = 60_000;
 
-/// Redis is asked when no agent has told anything for so long: another one may answer at once.
+/// How long to wait for another agent before falling back to Redis.
 const HEAD_START: Duration = Duration::from_secs(1);
 
-/// An agent that hears no other node sends its listeners away after 10 s. After one that did, the next does without Redis only once
-/// it has kept them for longer.
+/// An agent that is isolated from other nodes disconnects its listeners after 10 s. After such a short connection, the
+/// next agent replaces Redis only once its connection has lasted this long.
 const TRUSTED_AFTER: Duration = Duration::from_secs(15);
 
-/// Streams are opened together, and their workers' names are told together.
+/// The delay before resubscribing for a new worker, so that streams opened together cause only one new request.
 const TOGETHER: Duration = Duration::from_millis(100);
 
-/// A connection or an answer that takes longer is a failure.
+/// The timeout for connecting to Redis and for each response.
 const ANSWER: Duration = Duration::from_secs(2);
 
 const FIRST_WAIT: Duration = Duration::from_millis(100);
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
 
-/// Who writes Redis may say anything, so what comes from there is told apart. `workers` are those whose streams listen. Runs until it is
-/// dropped, as its receivers are.
+/// Forwards fleet events until the future is dropped. Events from Redis use a separate channel, because any Redis
+/// client could have forged them. `workers` names the workers whose streams are listening.
 pub(crate) async fn run(
     settings: &CheckedConfig,
     http: &reqwest::Client,
@@ -62,7 +61,7 @@ pub(crate) async fn run(
     tokio::join!(stand_in(settings, &from_redis, agent_tells), agents.follow(settings));
 }
 
-/// Redis, if there is one, while no agent tells.
+/// Receives events from Redis, if configured, while no agent is available.
 async fn stand_in(settings: &CheckedConfig, events: &mpsc::Sender<FleetEvent>, mut agent_tells: watch::Receiver<bool>) {
     let Some(redis) = &settings.redis else { return };
     let head_start = if settings.agents.is_empty() { Duration::ZERO } else { HEAD_START };
@@ -89,24 +88,24 @@ enum LinkError {
     Closed,
 }
 
-/// Never ends.
+/// Receives events from Redis forever, reconnecting after failures.
 async fn follow_redis(redis: &Redis, keys: &RegistryKeys, events: &mpsc::Sender<FleetEvent>) {
     let (mut last, mut wait, mut is_said) = (None, FIRST_WAIT, false);
     loop {
         let mut was_there = false;
         let Err(error) = follow_redis_once(redis, keys, events, &mut was_there, &mut last).await;
         if was_there || !is_said {
-            tracing::warn!(%error, "neither Redis nor an agent tells this worker of drains: one would cut it off");
+            tracing::warn!(%error, "cannot receive drain notices from Redis or any agent; a drain would disconnect this worker");
             (wait, is_said) = (FIRST_WAIT, true);
         } else {
-            tracing::debug!(%error, "Redis is still away");
+            tracing::debug!(%error, "Redis is still unreachable");
         }
         tokio::time::sleep(wait).await;
         wait = (wait * 2).min(LONGEST_WAIT);
     }
 }
 
-/// Until the connection fails.
+/// Receives events over one Redis connection until it fails.
 async fn follow_redis_once(
     redis: &Redis,
     keys: &RegistryKeys,
@@ -118,7 +117,7 @@ async fn follow_redis_once(
     log.set_response_timeout(ANSWER);
     let mut pubsub = redis.listen(ANSWER).await?;
     let may_listen = match tokio::time::timeout(ANSWER, pubsub.subscribe(keys.events())).await? {
-        // A user of Redis 7 may use no channel unless told so. The log has all events, a few seconds later.
+        // Redis 7 users have no channel permissions by default. The log has the same events, a few seconds later.
         Err(error) if error.code() == Some("NOPERM") => false,
         heard => heard.map(|()| true)?,
     };
@@ -126,12 +125,12 @@ async fn follow_redis_once(
     let mut read_log = tokio::time::interval(LOG_EVERY);
     read_log.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        // The first tick comes at once: what was published before the subscription is in the log by then.
+        // The first tick fires immediately and picks up anything published before the subscription.
         tokio::select! {
             _ = read_log.tick() => {
                 catch_up(&mut log, keys, events, last).await?;
                 if !std::mem::replace(is_there, true) {
-                    tracing::debug!("notices come from Redis: no agent tells any");
+                    tracing::debug!("receiving notices from Redis because no agent is available");
                 }
             }
             message = messages.next(), if may_listen => {
@@ -151,7 +150,7 @@ async fn catch_up(
 ) -> Result<(), LinkError> {
     if last.is_none() {
         let newest: StreamRangeReply = redis.xrevrange_count(keys.event_log(), "+", "-", 1).await?;
-        // An id begins with its time: milliseconds since 1970, by Redis's clock.
+        // An entry ID starts with its Unix time in milliseconds, by Redis's clock.
         let at = newest.ids.first().and_then(|entry| entry.id.split('-').next()?.parse::<u64>().ok());
         *last = Some(format!("{}-0", at.unwrap_or_default().saturating_sub(LOOK_BACK_MS)));
     }
@@ -174,31 +173,31 @@ async fn catch_up(
 async fn pass_on(text: &str, events: &mpsc::Sender<FleetEvent>) {
     match serde_json::from_str(text) {
         Ok(event) => _ = events.send(event).await,
-        Err(error) => tracing::debug!(%error, "an event that this version does not know"),
+        Err(error) => tracing::debug!(%error, "ignoring an event that this version does not know"),
     }
 }
 
-/// One agent at a time.
+/// Follows the event stream of one agent at a time.
 struct Agents {
     http: reqwest::Client,
     workers: watch::Receiver<BTreeSet<WorkerId>>,
     events: mpsc::Sender<FleetEvent>,
-    /// Whether one is believed to tell of all drains.
+    /// True while an agent is trusted to report all drains.
     tell: watch::Sender<bool>,
 }
 
 impl Agents {
-    /// Never ends, if there are any.
+    /// Follows the agents in rotation. Returns only if no agents are configured.
     async fn follow(&mut self, settings: &CheckedConfig) {
         let agents = &settings.agents;
         let (mut wait, mut in_vain) = (FIRST_WAIT, 0);
         let (mut last, mut trusted_after) = (None, Duration::ZERO);
         for agent in agents.iter().cycle() {
             if agents.len() > 1 {
-                // Each numbers its events by itself.
+                // Event IDs are specific to one agent.
                 last = None;
             }
-            tracing::debug!(%agent, "this agent is asked for notices");
+            tracing::debug!(%agent, "subscribing to an agent's events");
             let (told_for, error) = self.listen(agent, &mut last, trusted_after).await;
             self.tell.send_replace(false);
             tracing::debug!(%agent, %error, "an agent's event stream failed");
@@ -209,15 +208,15 @@ impl Agents {
                 }
                 None => (wait, in_vain) = ((wait * 2).min(LONGEST_WAIT), in_vain + 1),
             }
-            // Where there is a Redis, it is up to that.
+            // If Redis is configured, the Redis fallback logs the warning instead.
             if in_vain == agents.len() && settings.redis.is_none() {
-                tracing::warn!(stream = %settings.stream, %error, "no agent tells this worker of drains: one would cut it off");
+                tracing::warn!(stream = %settings.stream, %error, "cannot receive drain notices from any agent; a drain would disconnect this worker");
             }
             tokio::time::sleep(wait).await;
         }
     }
 
-    /// For how long it told, if it did, and why no longer.
+    /// Follows one agent until it fails. Returns how long it was connected, if at all, and the error.
     async fn listen(
         &mut self,
         agent: &Url,
@@ -244,7 +243,7 @@ impl Agents {
                 () = believing => {}
                 _ = workers.wait_for(is_more) => {}
             }
-            // What comes meanwhile is told again, with the legs of those who are new.
+            // The agent replays events from this pause, including the legs of the new workers.
             tokio::time::sleep(TOGETHER).await;
         }
     }
@@ -288,7 +287,7 @@ mod tests {
         let mut redis = server.connect().await.expect("it answers");
         let keys = RegistryKeys::new(&"lab".parse().expect("valid"));
         let now = 1_760_000_000_000_u64;
-        // More than two pages, one a second.
+        // Add more than two pages of events, one per second.
         for second in (0..600).rev() {
             add(&mut redis, &keys, now - 1_000 * second).await;
         }

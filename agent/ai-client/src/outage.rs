@@ -1,14 +1,15 @@
-//! When it is said that no frames come, and that they come again. Pure.
+//! Decides when to log the start and end of an outage. It does no I/O.
 
 use std::time::Duration;
 
-/// A moment without frames is no outage: a recording has what passed, or its gap is told.
+/// Shorter interruptions are not logged as outages. A recording fills them, or they are reported as gaps.
 const OUTAGE: Duration = Duration::from_secs(2);
 
-/// A camera may send in bursts, but not so seldom: MediaMTX gives it up after 10 s by default.
+/// The longest silence that is accepted as normal for a bursty camera. By default, MediaMTX disconnects a camera after
+/// 10 s.
 const LONGEST_HABIT: Duration = Duration::from_secs(10);
 
-/// What is to be said, once for each outage.
+/// A change to log. Each is reported once per outage.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum News {
     Begins,
@@ -17,23 +18,24 @@ pub(crate) enum News {
 
 #[derive(Debug, Default)]
 pub(crate) struct Outage {
-    /// When a packet last came.
+    /// The arrival time of the last packet.
     heard: Duration,
-    /// Since when nothing comes, where that was said.
+    /// The start time of the current outage, if it has been reported.
     told: Option<Duration>,
-    /// In the outage that was told last there was a time without a connection.
+    /// True if the connection was lost at some point during the last reported outage.
     was_lost: bool,
-    /// How long a connection that stayed was silent: it may be so again.
+    /// The length of the last silence on a connection that stayed open. Similar silences are not reported again.
     habit: Duration,
 }
 
 impl Outage {
-    /// A packet came, or none was looked for.
+    /// Records that a packet arrived, or that reading was paused.
     pub(crate) const fn heard(&mut self, now: Duration) {
         self.heard = now;
     }
 
-    /// `lost`: since when no connection delivers. One that does may be silent between two pictures, for up to `pause`.
+    /// Returns the event to log, if any. `lost` is the time since which no leg has been delivering. A working leg may
+    /// be silent for up to `pause` between frames.
     pub(crate) fn look(&mut self, now: Duration, lost: Option<Duration>, pause: Duration) -> Option<News> {
         let silence = pause.max(OUTAGE).max(self.habit * 2);
         let (since, patience) = lost.map_or((self.heard, silence), |lost| (lost, OUTAGE));
@@ -61,7 +63,8 @@ impl Outage {
 mod tests {
     use super::*;
 
-    /// Looks ten times a second. `heard` and `lost` say what there is then; what is said, and at which tenth of a second.
+    /// Polls every tenth of a second and returns the events with their times in tenths. The closures give the inputs at
+    /// each time.
     fn said(pause: u64, heard: impl Fn(u64) -> bool, lost: impl Fn(u64) -> Option<u64>) -> Vec<(u64, News)> {
         let (time, mut outage) = (|tenths| Duration::from_millis(100 * tenths), Outage::default());
         let look = |tenths| {

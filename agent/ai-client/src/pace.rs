@@ -1,12 +1,12 @@
-//! How long the video stood still during a handover. Pure.
+//! Measures how long video paused, and how much was missed, during a handover. It does no I/O.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Frames over which the frame interval is taken.
+/// The number of recent frames from which the frame interval is estimated.
 const WINDOW: usize = 64;
 
-/// Arrivals of one video track.
+/// The timing of recent frames on one video track.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     arrivals: VecDeque<Duration>,
@@ -20,7 +20,8 @@ struct Measure {
     interval: Duration,
     last: Option<Duration>,
     longest: Duration,
-    /// By media time: the frame interval before, the latest frame before, and what came since.
+    /// The frame interval in media time before the measurement. The next fields are the latest media time before it,
+    /// the latest since, and the frame count since.
     media_interval: i64,
     shown_until: Option<i64>,
     shown_since: Option<i64>,
@@ -28,7 +29,7 @@ struct Measure {
 }
 
 impl Pace {
-    /// The media time, in microseconds, of the frame that is handed over next. With B-frames it runs backwards.
+    /// Records the media time, in microseconds, of the next delivered frame. It can decrease with B-frames.
     pub(crate) fn shows(&mut self, time: i64) {
         if let Some(measure) = &mut self.measuring {
             measure.shown_since = measure.shown_since.max(Some(time));
@@ -40,7 +41,7 @@ impl Pace {
         }
     }
 
-    /// A frame was handed over.
+    /// Records that a frame was delivered at `now`.
     pub(crate) fn frame(&mut self, now: Duration) {
         if let Some(measure) = &mut self.measuring {
             let pause = measure.last.map_or(Duration::ZERO, |last| now.saturating_sub(last));
@@ -53,7 +54,7 @@ impl Pace {
         }
     }
 
-    /// A handover begins. Arrival times, not RTP times, give the interval: those run backwards with B-frames.
+    /// Starts measuring a handover. The pause is based on arrival times, because RTP times run backwards with B-frames.
     pub(crate) fn begin(&mut self) {
         let last = self.arrivals.back().copied();
         let (media_interval, shown_until) = (self.media_interval(), self.shown.iter().max().copied());
@@ -68,13 +69,13 @@ impl Pace {
         });
     }
 
-    /// The handover is over: its longest pause, less the frame interval before it.
+    /// Ends the measurement and returns the longest pause minus the normal frame interval.
     pub(crate) fn end(&mut self) -> Duration {
         self.measuring.take().map_or(Duration::ZERO, |measure| measure.longest.saturating_sub(measure.interval))
     }
 
-    /// What no frame shows since the measuring began, by media time, and the frame interval before. However late frames
-    /// came, and from wherever, those that came are not missing.
+    /// Returns the media time not covered by any frame since measuring began, and the frame interval before that. Late
+    /// or recorded frames do not count as missing.
     pub(crate) fn missing(&self) -> (Duration, Duration) {
         let Some(measure) = &self.measuring else { return Default::default() };
         let passed =
@@ -84,12 +85,12 @@ impl Pace {
         (micros(missing), micros(measure.media_interval))
     }
 
-    /// Usual time between two pictures, as the camera stamps them.
+    /// Returns the typical frame interval according to the camera's timestamps.
     pub(crate) fn usual(&self) -> Duration {
         Duration::from_micros(u64::try_from(self.media_interval()).unwrap_or(0))
     }
 
-    /// The median, so that a gap among the frames does not count.
+    /// Returns the median frame interval in microseconds, which a gap does not distort.
     fn media_interval(&self) -> i64 {
         let mut times: Vec<i64> = self.shown.iter().copied().collect();
         times.sort_unstable();
@@ -130,7 +131,7 @@ mod tests {
 
     #[test]
     fn frames_that_come_late_or_from_a_recording_are_not_missing_and_those_between_are() {
-        // Two B-frames between references; the camera is away for 30 frames of 40 ms.
+        // The stream has two B-frames between references, and a gap of 30 frames of 40 ms.
         let media = |n: i64| 40_000 * (3 * (n / 3) + [2, 0, 1][n as usize % 3]);
         let mut pace = Pace::default();
         (0..30).for_each(|n| pace.shows(media(n)));

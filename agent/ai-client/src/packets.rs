@@ -1,13 +1,14 @@
-//! RTP packets of a recorded access unit, cut as a sender would (RFC 6184 section 5.8, RFC 7798 section 4.4.3). Pure.
+//! Packetizes a recorded access unit into RTP packets (RFC 6184 section 5.8, RFC 7798 section 4.4.3). It does no I/O.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use mtxfleet_stitch::{Codec, RtpPacket};
 
-/// Payload bytes of one packet: what MediaMTX itself cuts to (1,452 bytes of UDP less the RTP header).
+/// The maximum payload size, which matches MediaMTX: 1,452 bytes of UDP payload minus the RTP header.
 const LARGEST: usize = 1440;
 
-/// Packets of one access unit, the last one marked. Sequence numbers count from 0: nothing is known of the camera's.
-/// `whole` leaves large NAL units in one packet each, which saves a copy where none is sent on.
+/// Packetizes one access unit and sets the marker bit on the last packet. Sequence numbers start at 0, because the
+/// camera's are unknown. With `whole`, large NAL units are not fragmented, which saves a copy if the packets will not
+/// be forwarded.
 pub(crate) fn of_nal_units(codec: Codec, nals: &[Bytes], timestamp: u32, whole: bool) -> Vec<RtpPacket> {
     let mut payloads: Vec<Bytes> = Vec::with_capacity(nals.len());
     for nal in nals {

@@ -1,5 +1,5 @@
-//! Recordings, read through the agents: one task reads while frames are needed. What comes next is decided in [`log`], and
-//! what the frames mean in [`crate::resume`].
+//! Reads recordings through the agents. One task runs for as long as frames are missing. [`log`] decides what to
+//! request next, and [`crate::resume`] joins the frames to the live stream.
 
 mod agents;
 mod log;
@@ -27,47 +27,48 @@ use log::{Ask, Log, ReadFailure};
 use piece::{Cursor, Piece, PieceFrame};
 use samples::Samples;
 
-/// Between two requests while the recording is being written.
+/// The interval between requests while the recording is still being written.
 const ASK_AGAIN: Duration = Duration::from_millis(120);
 
-/// So long without a new frame is no reason to ask less often: recorders write late, and a hole takes some tries to be
-/// believed.
+/// Polling slows down only after this long without a new frame. Recorders write with a delay, and confirming a gap
+/// takes several attempts.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 
-/// Then, while no live frames wait, it is asked again after this part of the time since: a camera may be off for days.
+/// While no live frames are held, the polling interval grows to the idle time divided by this value, because a camera
+/// may be off for days.
 const IDLE_PART: u32 = 4;
 
-/// Short beside the minutes that recordings reach back.
+/// The maximum polling interval. It is short compared with the minutes for which recordings are kept.
 const LONGEST_IDLE: Duration = Duration::from_secs(10);
 
-/// After a failure, and while there is nothing to read.
+/// The delay before retrying after a failure, or while there is nothing to read.
 const RETRY: Duration = Duration::from_millis(400);
 
-/// Frames that wait for the session.
+/// The capacity of the event queue to the session.
 const QUEUE: usize = 32;
 
-/// A recorded frame as its packets.
+/// A recorded frame in the form of RTP packets.
 pub(crate) type Unit = Recorded<Vec<RtpPacket>>;
 
 #[derive(Debug)]
 pub(crate) enum Event {
     Begin(Entry),
     Unit(Unit),
-    /// All that is recorded so far was given.
+    /// Everything recorded so far has been delivered.
     End,
-    /// What is read broke off, and is asked for again.
+    /// The download was interrupted and will be retried.
     BrokeOff(String),
-    /// Tried again, until the session has had enough.
+    /// Reading failed and will be retried until the session gives up.
     Failed(String),
-    /// The same, and no agent knows of any recording.
+    /// Like `Failed`, but no agent knows of any recording.
     Unknown(String),
-    /// Others are served first: tried again.
+    /// The agents are serving other readers. The request will be retried.
     Busy(String),
-    /// There is none, or none may be had: trying again changes nothing.
+    /// No recording exists or access is denied, so retrying will not help.
     Nothing(String),
 }
 
-/// Reads while it is not dropped.
+/// A handle to the task that reads a recording. Dropping it stops the task.
 #[derive(Debug)]
 pub(crate) struct Reading {
     need: watch::Sender<Option<Need>>,
@@ -76,14 +77,14 @@ pub(crate) struct Reading {
     _task: AbortOnDropHandle<()>,
 }
 
-/// What the recording is read for.
+/// The track to read from the recording, and how to read it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Wanted {
     pub codec: Codec,
     pub clock_rate: u32,
-    /// Large NAL units are cut into packets.
+    /// If true, large NAL units are fragmented into packets.
     pub cut: bool,
-    /// Nothing was recorded the last time: whoever does not answer is not waited for.
+    /// True if the previous attempt found no recording. Unresponsive nodes are then not waited for.
     pub in_vain: bool,
 }
 
@@ -115,17 +116,17 @@ impl Reading {
         Self { need, hurry, events, _task: AbortOnDropHandle::new(spawn(reader.run(log))) }
     }
 
-    /// The next event; cancel-safe. `None` never comes while this value lives.
+    /// Returns the next event. Cancel-safe. It never returns `None` while the task is running.
     pub(crate) async fn next(&mut self) -> Option<Event> {
         self.events.recv().await
     }
 
-    /// What is needed now: to be said after [`Event::End`], whether it has changed or not.
+    /// Tells the task what is needed next. Call this after every [`Event::End`], even if the need is unchanged.
     pub(crate) fn go_on(&self, need: Option<Need>) {
         self.need.send_replace(need);
     }
 
-    /// Live frames wait for what is read, or do not.
+    /// Sets whether live frames are waiting for the recording, which disables the idle back-off.
     pub(crate) fn hurry(&self, waits: bool) {
         self.hurry.send_if_modified(|last| std::mem::replace(last, waits) != waits);
     }
@@ -137,17 +138,18 @@ struct Reader {
     needs: watch::Receiver<Option<Need>>,
     hurried: watch::Receiver<bool>,
     to_session: mpsc::Sender<Event>,
-    /// Zero of the log's times.
+    /// The origin of the times passed to the log.
     began: Instant,
-    /// When a frame last came.
+    /// The arrival time of the last new frame.
     progress: Instant,
-    /// Agents that will not give any.
+    /// The indices of agents that refused to serve recordings.
     refused: BTreeSet<usize>,
-    /// What was read last broke off, and has to be read on before anybody can say that it has no more.
+    /// The error that interrupted the last download. The recording cannot be reported as complete until a retry
+    /// succeeds.
     broke_off: Option<String>,
 }
 
-/// The session wants nothing more.
+/// The session has stopped receiving events.
 struct Unwanted;
 
 impl Reader {
@@ -168,9 +170,10 @@ impl Reader {
         }
     }
 
-    /// Carries out what the log asks for until there is nothing more for now. What is said of that, and the pause after it.
+    /// Performs the log's requests until nothing more is available. Returns the event to report and the pause before
+    /// the next round.
     async fn read_to_the_end(&mut self, log: &mut Log) -> Result<(Event, Duration), Unwanted> {
-        let busy = || Event::Busy("agents hand out as many recordings as they may".to_owned());
+        let busy = || Event::Busy("the agents are at their limit of concurrent recording downloads".to_owned());
         let (mut last_error, mut has_answered, mut held_up) = (None, false, None);
         loop {
             let ask = log.next(self.began.elapsed());
@@ -212,7 +215,7 @@ impl Reader {
                     if log.failed(&ask, failure) {
                         return Ok((busy(), held_up.unwrap_or(RETRY)));
                     }
-                    // Another agent may have room.
+                    // Another agent may have capacity.
                     if busy_for.is_some() && matches!(ask, Ask::Look(..)) {
                         continue;
                     }
@@ -234,7 +237,7 @@ impl Reader {
             _ if let Some(why) = self.broke_off.clone() => (Event::BrokeOff(why), RETRY),
             _ if log.is_reading() => (Event::End, ASK_AGAIN),
             _ if log.is_sure_of_none(self.began.elapsed()) => (nothing(), RETRY),
-            _ => (failed("no recording that can be reached goes on from there".to_owned()), RETRY),
+            _ => (failed("no reachable recording continues from the last frame".to_owned()), RETRY),
         })
     }
 
@@ -242,7 +245,7 @@ impl Reader {
         self.to_session.send(event).await.map_err(|_| Unwanted)
     }
 
-    /// The frames of a piece around a time.
+    /// Fetches the frame index of a piece around `time`.
     async fn look(&self, agent: usize, piece: &Piece, time: Duration) -> Result<Vec<PieceFrame>, ReadError> {
         if let Some(segment) = &piece.segment {
             let index = self.agents.index(agent, piece, segment, time).await?;
@@ -266,7 +269,8 @@ impl Reader {
         Ok(seen)
     }
 
-    /// Gives what follows to the session. The outer error is its end.
+    /// Downloads from `cursor` onwards and sends the frames to the session. The outer error means that the session has
+    /// ended.
     async fn follow(&mut self, log: &mut Log, mut cursor: Cursor) -> Result<Result<(), ReadError>, Unwanted> {
         let mut answer = match self.agents.follow(&cursor).await {
             Ok(answer) => answer,
@@ -285,12 +289,12 @@ impl Reader {
             if let (Some((_, number)), Some(segment)) = (&mut cursor.piece.segment, samples.parser().segment())
                 && *number != segment.number
             {
-                // The one before had no more.
+                // The previous segment had no more data, so the agent moved on to the next.
                 (*number, cursor.lead) = (segment.number, 0);
             }
             while let Some(sample) = samples.next() {
                 let mut unit = self.unit(&samples, sample);
-                // Times of a span are not exact to the tick.
+                // A span's timestamps are not exact, so allow half a frame of tolerance.
                 let half = Duration::from_secs_f64(unit.lasts as f64 / 2.0 / f64::from(self.wanted.clock_rate.max(1)));
                 unit.lead = match cursor.piece.segment {
                     Some(_) => cursor.lead > 0,
@@ -305,7 +309,7 @@ impl Reader {
                 }
                 self.tell(Event::Unit(unit)).await?;
             }
-            // What came before a damaged part counts.
+            // Check for errors last, so that frames before a damaged part are still delivered.
             match more {
                 Ok(true) => {}
                 Ok(false) => break Ok(()),
@@ -319,7 +323,7 @@ impl Reader {
         Ok(ended)
     }
 
-    /// Reads on; false at the end.
+    /// Parses the next chunk of the response. Returns false at the end.
     async fn more(&self, answer: &mut Answer, samples: &mut Samples) -> Result<bool, ReadError> {
         let Some(bytes) = answer.chunk().await? else { return Ok(false) };
         samples.push(&bytes)?;

@@ -1,21 +1,21 @@
-//! Whether a recording is read faster than its camera goes on. Pure.
+//! Detects whether a replay is catching up with the live stream. It does no I/O.
 
 use std::time::Duration;
 
-/// Judged so often.
+/// The interval at which progress is evaluated.
 const LAP: Duration = Duration::from_secs(10);
 
-/// Further behind than at its best, beside half of what that was: then nobody hopes for more.
+/// A replay is too slow once its backlog exceeds 1.5 times its smallest backlog by this margin.
 const FAR: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct Race {
     lap: Duration,
-    /// How far behind the camera it was then, and the frames that it had given.
+    /// The backlog at the last check. `frames` is the number of frames delivered by then.
     backlog: Duration,
     frames: u64,
     is_lost: bool,
-    /// The same when it was at its best, and how long the application has kept it waiting since.
+    /// The smallest backlog so far. `kept` is how long the application has blocked the replay since then.
     best: Duration,
     kept: Duration,
 }
@@ -25,7 +25,7 @@ impl Race {
         *self = Self { lap: now, backlog, frames, best: backlog, ..Self::default() };
     }
 
-    /// To be called now and then while it is read, with the time since the last call.
+    /// Records progress. Call this periodically during a replay, with the time `passed` since the last call.
     pub(crate) fn look(&mut self, now: Duration, passed: Duration, backlog: Duration, frames: u64, is_kept: bool) {
         self.kept += if is_kept { passed } else { Duration::ZERO };
         if backlog <= self.best {
@@ -37,12 +37,12 @@ impl Race {
         }
     }
 
-    /// The application gets no nearer to the camera.
+    /// Returns whether the backlog grew during the last interval although frames were delivered.
     pub(crate) const fn is_lost(&self) -> bool {
         self.is_lost
     }
 
-    /// The recording comes too slowly, whatever the application does.
+    /// Returns whether the recording itself arrives too slowly, even allowing for delays caused by the application.
     pub(crate) fn is_hopeless(&self) -> bool {
         self.is_lost && self.backlog > self.best + self.best / 2 + self.kept + FAR
     }
@@ -52,7 +52,8 @@ impl Race {
 mod tests {
     use super::*;
 
-    /// After so many seconds in which it gives pictures at these speeds, and the application keeps it waiting for a part of the time.
+    /// Simulates a replay at the given speed for `seconds`, with the application blocking it for the fraction `kept` of
+    /// the time.
     fn after(seconds: u64, speed: impl Fn(u64) -> f64, kept: f64) -> (bool, bool) {
         let (mut race, mut backlog, mut frames) = (Race::default(), 300.0, 0.0);
         race.begin(Duration::ZERO, Duration::from_secs(300), 0);
@@ -70,8 +71,8 @@ mod tests {
     fn a_recording_that_comes_more_slowly_than_its_camera_goes_on_is_hopeless_unless_the_application_is_slow() {
         assert_eq!(after(400, |_| 1.2, 0.0), (false, false));
         assert_eq!(after(400, |_| 0.5, 0.0), (true, true));
-        assert_eq!(after(400, |_| 0.5, 0.6), (true, false), "it gets every frame, late");
+        assert_eq!(after(400, |_| 0.5, 0.6), (true, false), "a slow application still gets every frame");
         assert_eq!(after(400, |_| 0.0, 0.0), (false, false), "the camera is off");
-        assert_eq!(after(200, |second| if second < 100 { 2.0 } else { 0.5 }, 0.0), (true, false), "for a moment");
+        assert_eq!(after(200, |second| if second < 100 { 2.0 } else { 0.5 }, 0.0), (true, false), "a temporary slowdown is tolerated");
     }
 }

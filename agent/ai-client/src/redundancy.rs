@@ -1,7 +1,8 @@
-//! Two legs at all times, each at another node: both go into one stitch, and whichever is first gives the next frame.
+//! Keeps two legs open on different nodes for `redundancy = 2`. Both feed one stitch, which emits each frame from the
+//! leg that delivers it first.
 //!
-//! Each leg has a [`LegChange`] of its own, with the same rules; the second one's legs go to nodes that the agents name, away
-//! from the first one's.
+//! Each leg has its own [`LegChange`]. The second leg connects directly to a node that the agents list and that the
+//! first leg does not use.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -17,24 +18,25 @@ use crate::config::CheckedConfig;
 use crate::leg_change::{Action, Input, LegChange, Limits, State, Target};
 use crate::spawn;
 
-/// How often the agents are asked where nodes and legs are.
+/// How often the agents are polled for the locations of nodes and legs.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// The same while both legs are where they should be: an answer names every stream of the fleet.
+/// The slower polling interval used while the legs are on different nodes. Each response lists every stream in the
+/// fleet.
 const LOOK_SELDOM: Duration = Duration::from_secs(10);
 
-/// Nodes tried for the second leg, one after another.
+/// The maximum number of nodes tried in turn for the second leg.
 const MOST_HOMES: usize = 4;
 
-/// Where distribution nodes and legs are, as an agent knows it.
+/// One agent's view of the distribution nodes and of which node each leg is on.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Places {
-    /// Nodes in service, with `host:port` of their RTSP servers, and whether they have the stream.
+    /// The nodes in service, each with its RTSP `host:port` and whether it already has the stream.
     nodes: Vec<(NodeId, String, bool)>,
     legs: HashMap<LegId, NodeId>,
 }
 
-/// Asks the agents while it lives.
+/// Polls the agents for the topology until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Spread {
     places: watch::Receiver<Arc<Places>>,
@@ -43,7 +45,7 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// For a stream with two legs, whose configuration names an agent at least.
+    /// Starts polling. `settings` must name at least one agent.
     pub(crate) fn start(settings: &CheckedConfig, http: reqwest::Client) -> Self {
         let (tell, places) = watch::channel(Arc::default());
         let (rest, mut resting) = watch::channel(false);
@@ -56,7 +58,7 @@ impl Spread {
                         tell.send_replace(Arc::new(found));
                     }
                     Err(why) => {
-                        tracing::debug!(why, "an agent does not say where nodes are");
+                        tracing::debug!(why, "cannot get the list of nodes from an agent");
                         agents.rotate_left(1);
                     }
                 }
@@ -67,12 +69,12 @@ impl Spread {
         Self { places, rest, _task: AbortOnDropHandle::new(task) }
     }
 
-    /// Whether there is little to look for.
+    /// Switches to the slow polling interval if `rest` is true.
     pub(crate) fn rest(&self, rest: bool) {
         self.rest.send_if_modified(|last| std::mem::replace(last, rest) != rest);
     }
 
-    /// The next look; `None` without one. Cancel-safe.
+    /// Waits for the next poll result. Returns `None` if there is no poller. Cancel-safe.
     pub(crate) async fn next(spread: &mut Option<Self>) -> Option<Arc<Places>> {
         let places = &mut spread.as_mut()?.places;
         places.changed().await.ok()?;
@@ -101,13 +103,13 @@ fn places(fleet: &FleetView, streams: &[StreamView], stream: &str) -> Places {
     Places { nodes: nodes.collect(), legs: legs.collect() }
 }
 
-/// One [`LegChange`], or two, as the session sees them.
+/// Presents one or two [`LegChange`] state machines to the session as a single one.
 pub(crate) struct LegChanges {
     first: LegChange,
     second: Option<LegChange>,
     limits: Limits,
     fresh_id: fn() -> LegId,
-    /// The legs that were last seen at two nodes.
+    /// The pair of legs that was last seen on different nodes.
     apart: Vec<LegId>,
     warned: bool,
 }
@@ -118,7 +120,7 @@ impl LegChanges {
         Self { first, second: None, limits, fresh_id, apart: Vec::new(), warned: false }
     }
 
-    /// Reads where the stream is: one leg, that goes there.
+    /// Creates a single leg that follows the stream's owner, starting at `target`.
     pub(crate) fn following(limits: Limits, fresh_id: fn() -> LegId, target: Target) -> Self {
         let homes = VecDeque::from([target.clone()]);
         let mut first = LegChange::at(Duration::ZERO, limits, Box::new(fresh_id), homes);
@@ -126,12 +128,12 @@ impl LegChanges {
         Self { first, second: None, limits, fresh_id, apart: Vec::new(), warned: false }
     }
 
-    /// The stream is to be had there from now on.
+    /// Sets the owner to read from.
     pub(crate) fn follow(&mut self, now: Duration, target: Target) {
         self.first.follow(now, target);
     }
 
-    /// How long the camera may send nothing, as far as it is known.
+    /// Sets the longest expected pause between the camera's frames.
     pub(crate) fn set_longest_pause(&mut self, pause: Duration) {
         std::iter::once(&mut self.first).chain(&mut self.second).for_each(|one| one.set_longest_pause(pause));
     }
@@ -140,17 +142,17 @@ impl LegChanges {
         std::iter::once(&self.first).chain(&self.second)
     }
 
-    /// A leg that delivers.
+    /// Returns a leg that is delivering frames.
     pub(crate) fn current(&self) -> Option<&LegId> {
         self.both().find_map(LegChange::current)
     }
 
-    /// Legs that deliver.
+    /// Returns the number of legs that are delivering frames.
     pub(crate) fn legs(&self) -> usize {
         self.both().filter_map(LegChange::current).count()
     }
 
-    /// Two legs deliver, each from another node.
+    /// Returns whether two legs are delivering frames from different nodes.
     pub(crate) fn are_apart(&self) -> bool {
         self.legs() == 2 && self.both().filter_map(LegChange::current).eq(&self.apart)
     }
@@ -180,7 +182,7 @@ impl LegChanges {
         actions
     }
 
-    /// Each takes what is its own: legs are named, and events count once for each.
+    /// Passes the input to both state machines. Each ignores inputs about the other's legs.
     pub(crate) fn apply(&mut self, now: Duration, input: Input<'_>) {
         if let Some(second) = &mut self.second {
             second.apply(now, input.clone());
@@ -188,7 +190,7 @@ impl LegChanges {
         self.first.apply(now, input);
     }
 
-    /// Keeps the second leg away from the first one's node.
+    /// Opens or moves the second leg so that it uses a different node than the first leg.
     pub(crate) fn spread(&mut self, now: Duration, places: &Places, settings: &CheckedConfig) {
         let Some(first) = self.first.current().and_then(|leg| places.legs.get(leg)) else { return };
         let second = self.second.as_ref().and_then(LegChange::current).and_then(|leg| places.legs.get(leg));
@@ -218,8 +220,8 @@ impl LegChanges {
     }
 }
 
-/// Nodes for the second leg, best first: those that have the stream before those that would have to fetch it, in an
-/// order of this worker's own.
+/// Returns the nodes for the second leg, excluding `but`. Nodes that already have the stream come first, and a
+/// per-worker rendezvous hash breaks ties.
 fn homes(places: &Places, but: &NodeId, settings: &CheckedConfig) -> VecDeque<Target> {
     let mut nodes: Vec<_> = places.nodes.iter().filter(|(node, ..)| node != but).collect();
     let key = format!("{}/{}", settings.worker, settings.stream);
@@ -256,7 +258,7 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(1);
 
-    /// Opens what is asked for, with packets; where it went.
+    /// Performs the pending actions as if every leg succeeded, and returns the targets that were opened.
     fn carry_out(changes: &mut LegChanges, places: &mut Places) -> Vec<Target> {
         let mut opened = Vec::new();
         for action in changes.actions() {
@@ -290,9 +292,9 @@ mod tests {
         assert_eq!(carry_out(&mut changes, &mut places), [warm]);
         assert_eq!((changes.legs(), changes.state(), changes.are_apart()), (2, State::Live, false));
         changes.spread(NOW, &places, &settings());
-        assert!(changes.are_apart(), "now it was seen");
+        assert!(changes.are_apart(), "the poll has confirmed both nodes");
 
-        // The first one's node dies, and the balancer sends it to where the second is.
+        // The first leg's node dies, and the balancer sends its replacement to the second leg's node.
         let lost = changes.first.current().cloned().expect("it reads");
         changes.apply(NOW, Input::Ended(&lost, "killed".into()));
         assert_eq!((changes.legs(), changes.state()), (1, State::Moving));
@@ -318,7 +320,7 @@ mod tests {
 
     #[tokio::test]
     async fn agents_are_asked_seldom_while_the_legs_are_apart_and_at_once_when_they_are_not() {
-        // Another part of the process may have installed it.
+        // Another test may already have installed the provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let agent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = Url::parse(&format!("http://{}", agent.local_addr().expect("bound"))).expect("valid");

@@ -1,4 +1,5 @@
-//! When a recording is read, how far that is, and when it is given up.
+//! Controls replays. It starts reading a recording when frames are missing, tracks progress, and gives up if the
+//! recording does not deliver in time.
 
 use std::time::Duration;
 
@@ -8,52 +9,52 @@ use crate::config::CheckedConfig;
 use crate::playback::{Event, Reading, Wanted};
 use crate::race::Race;
 
-/// A rate is told once this much time has passed.
+/// The replay rate is reported only after the replay has run this long.
 const RATE_AFTER: Duration = Duration::from_millis(200);
 
-/// Live frames that waited in vain are with the application by the end of that time.
+/// A replay is abandoned this much before its timeout, so that held frames reach the application within the timeout.
 const HANDED_OVER_WITHIN: Duration = Duration::from_millis(100);
 
-/// A camera that sends nothing for so long has nothing recorded meanwhile either, so that no live frame waits in vain.
+/// After the camera has been silent this long, the timeout is suspended, because nothing is being recorded either.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
-/// Times between two pictures, which may say anything, count up to this.
+/// The upper limit on a silence allowance derived from frame timestamps, which can be arbitrary.
 const LONGEST_SILENCE: Duration = Duration::from_secs(120);
 
-/// Where nothing was recorded the last time, whoever may say otherwise now has so long.
+/// The shortened timeout that applies if the previous replay found no recording.
 const BRIEFLY: Duration = Duration::from_secs(1);
 
-/// For so long that is remembered.
+/// How long the shortened timeout stays in effect.
 const REMEMBERED: Duration = Duration::from_secs(600);
 
-/// Agents may say for so long that others are served first, before frames are given up. Recordings reach back some minutes.
+/// How long to keep retrying busy agents before giving up on the frames. Recordings are kept for several minutes.
 const LONGEST_BUSY: Duration = Duration::from_secs(120);
 
 pub(crate) struct Replay {
     settings: CheckedConfig,
     http: reqwest::Client,
     reading: Option<Reading>,
-    /// When reading began, and how far behind the camera it was then.
+    /// The time at which reading began, and the backlog at that time.
     began: Option<(Duration, Duration)>,
-    /// When a frame of it last came that was not just being recorded, or live frames began to wait for one.
+    /// The start of the current timeout: the last time the replay made progress, or the time live frames began to wait.
     progress: Duration,
-    /// It has given all that there was: live frames that wait now are found in it soon, or never.
+    /// True once the recording has been read to its end. Held live frames will then match it soon or never.
     at_end: bool,
-    /// Since when agents have been busy with others.
+    /// The time since which the agents have been busy.
     busy_since: Option<Duration>,
     race: Race,
-    /// No agent knows of any recording.
+    /// True if no agent knows of any recording.
     unknown: bool,
-    /// When frames were last given up for that.
+    /// The last time a replay was abandoned because there was no recording.
     in_vain: Option<Duration>,
     waited: bool,
-    /// Live frames that waited last, and since when they are as many.
+    /// The number of held live frames, and the time at which that number last changed.
     held: (usize, Duration),
-    /// For how long silence was waited out.
+    /// How long the timeout has been suspended because the camera was silent.
     silence: Duration,
     frames: u64,
     now: Duration,
-    /// What went wrong last, for the log.
+    /// The last error, kept to avoid logging it repeatedly.
     last_error: Option<String>,
 }
 
@@ -79,7 +80,7 @@ impl Replay {
         }
     }
 
-    /// The next of the recording; `None` while none is read. Cancel-safe.
+    /// Returns the next playback event, or `None` if no recording is being read. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<Event> {
         self.reading.as_mut()?.next().await
     }
@@ -127,12 +128,12 @@ impl Replay {
         }
     }
 
-    /// Begins and ends reading as it is needed, and gives up what takes too long.
+    /// Starts and stops reading as needed, and abandons a replay that takes too long.
     pub(crate) fn tend(&mut self, now: Duration, assembly: &mut Assembly) {
         let passed = now.saturating_sub(std::mem::replace(&mut self.now, now));
         if !assembly.splice.wants_recording() {
             if self.reading.take().is_some() {
-                tracing::debug!(frames = assembly.splice.replayed - self.frames, "the recording is read no more");
+                tracing::debug!(frames = assembly.splice.replayed - self.frames, "stopped reading the recording");
             }
             (self.began, self.busy_since, self.waited, self.last_error) = (None, None, false, None);
             return;
@@ -141,7 +142,7 @@ impl Replay {
             return assembly.abandon();
         };
         let waits = assembly.splice.waits_for_recording();
-        // An application that is behind makes the recording wait, and not the other way round.
+        // If the application is behind, the delay is not the recording's fault.
         if assembly.waiting() > 0 {
             self.progress = now;
         }
@@ -156,7 +157,7 @@ impl Replay {
         }
         let in_vain = self.in_vain.is_some_and(|at| now.saturating_sub(at) < REMEMBERED);
         let silent = self.held.0 > 0 && now.saturating_sub(self.held.1) >= SILENT_AFTER;
-        // MediaMTX writes a frame two pictures later, and some cameras send three a minute.
+        // MediaMTX writes a frame two frames late, and some cameras send only three frames per minute.
         let longest_silence =
             || self.settings.given.recording_timeout.max((assembly.interval() * 5).min(LONGEST_SILENCE));
         if silent && !in_vain && self.silence < longest_silence() {
@@ -166,7 +167,7 @@ impl Replay {
         if self.reading.is_none()
             && let Some(need) = assembly.splice.need()
         {
-            tracing::info!("frames are missing; the recording is read");
+            tracing::info!("frames are missing; reading the recording");
             self.frames = assembly.splice.replayed;
             self.began = Some((now, assembly.backlog()));
             (self.at_end, self.unknown) = (false, false);
@@ -178,7 +179,7 @@ impl Replay {
         }
         self.race.look(now, passed, assembly.backlog(), self.frames, assembly.waiting() > 0);
         if waits && self.race.is_hopeless() {
-            self.note_error("it comes more slowly than the camera goes on".to_owned());
+            self.note_error("the recording arrives more slowly than the live stream".to_owned());
             return self.give_up(assembly);
         }
         let patience = self.settings.given.recording_timeout.min(if in_vain { BRIEFLY } else { Duration::MAX });
@@ -187,7 +188,7 @@ impl Replay {
         }
     }
 
-    /// While frames come from a recording: the application gets nearer to the camera.
+    /// Returns whether the replay is catching up with the live stream.
     pub(crate) const fn gains(&self) -> bool {
         !self.race.is_lost()
     }
@@ -196,7 +197,7 @@ impl Replay {
         let ((began, at_first), assembly) = (self.began?, assembly?);
         let backlog = assembly.backlog();
         let passed = self.now.saturating_sub(began);
-        // What was handed over is what has passed, and what the backlog has shrunk by.
+        // The amount replayed is the elapsed time plus the reduction in backlog.
         let covered = passed.as_secs_f64() + at_first.as_secs_f64() - backlog.as_secs_f64();
         let rate = (passed >= RATE_AFTER).then(|| (covered / passed.as_secs_f64()).max(0.0));
         let round = |seconds: f64| (seconds * 10.0).round() / 10.0;
@@ -207,7 +208,7 @@ impl Replay {
         let frames = assembly.splice.replayed;
         if frames > self.frames {
             (self.frames, self.busy_since) = (frames, None);
-            // It may have fallen far behind the camera since it was read to its end.
+            // The replay may have fallen far behind since it last reached the end of the recording.
             let is_behind = assembly.backlog() > self.settings.given.recording_timeout;
             if is_behind {
                 assembly.splice.promise();
@@ -220,14 +221,14 @@ impl Replay {
 
     fn note_error(&mut self, why: String) {
         if self.last_error.as_ref() != Some(&why) {
-            tracing::warn!(why, "the recording cannot be read");
+            tracing::warn!(why, "cannot read the recording");
             self.last_error = Some(why);
         }
     }
 
     fn give_up(&mut self, assembly: &mut Assembly) {
-        let why = self.last_error.as_deref().unwrap_or("no recording holds it");
-        tracing::warn!(why, "frames are lost: the recording did not give them");
+        let why = self.last_error.as_deref().unwrap_or("no recording contains the frames");
+        tracing::warn!(why, "frames are lost: they could not be read from the recording");
         assembly.abandon();
         self.reading = None;
         (self.began, self.busy_since, self.waited) = (None, None, false);

@@ -1,18 +1,19 @@
-//! One track's frames without a seam: what was handed over, what a recording holds, what comes live. Pure.
+//! The splice: fills gaps in one track with frames from a recording, and then returns to the live frames. It does no
+//! I/O.
 //!
 //! ```text
-//!            a gap, or no leg delivers, or a worker that starts again
+//!            a gap, no working leg, or a restarted worker
 //!   Live ----------------------------------------------------------> Filling
 //!    ^   everything passes                                             |  live frames are held
-//!    |                                                                 |  a recording is followed, from the place that
-//!    |     a recorded frame is one of those held: they go on there     |  its frames in common with the last ones tell
+//!    |                                                                 |  a recording is read, starting where it
+//!    |     a recorded frame matches a held frame: resume there         |  matches the last delivered frames
 //!    '-----------------------------------------------------------------'
-//!          or nothing records what is missing: the gap is told, to the frame
+//!          or no recording has the missing frames: report the gap
 //! ```
 //!
-//! Which frames are the same is told by what is in them, and by their order (`alignment`); a clock says how long a hole is
-//! where nothing else does. Times of a recording are exact to a few ticks only, since MediaMTX counts them in nanoseconds and
-//! back. Whether a recording is *read* is not known here.
+//! Frames are matched by content and order (see `alignment`). Clocks are used only to estimate the length of a gap when
+//! nothing else can. Recorded timestamps can be a few ticks off, because MediaMTX converts them to nanoseconds and
+//! back. `replay` and `playback` do the actual reading.
 
 pub(crate) mod alignment;
 mod frames;
@@ -28,16 +29,17 @@ use crate::frame::{Discontinuity, DiscontinuityKind};
 pub(crate) use frames::{Entry, HandedOver, Live, Need, Out, Recorded};
 use take::Take;
 
-/// Frames remembered to find a place by.
+/// The number of delivered frames remembered for locating the position in a recording.
 pub(crate) const TAIL: usize = 64;
 
-/// Live frames that are compared with recorded ones, and among each other.
+/// The maximum number of live frames used for matching and for measuring jitter.
 const COMPARED: usize = 256;
 
-/// Pictures remembered to tell whether they repeat: 40 seconds, as a rule. Keyframes may be ten apart.
+/// The number of content hashes remembered for detecting repeated frames. This is usually 40 seconds, and keyframes can
+/// be ten seconds apart.
 const PICTURES: usize = 1024;
 
-/// Times of one frame are up to this part of a second apart: what rounding leaves.
+/// Rounding can make two timestamps of the same frame differ by up to 1/`ROUNDING` of a second.
 pub(crate) const ROUNDING: u32 = 1000;
 
 #[derive(Debug)]
@@ -52,13 +54,13 @@ impl<T> Waiting<T> {
     }
 }
 
-/// A recorded frame with its time, not handed over yet.
+/// A recorded frame that has been placed on the output timeline but not delivered yet.
 #[derive(Debug)]
 struct Located<T> {
     known: HandedOver,
-    /// Frames are missing before it.
+    /// True if frames are missing before this frame.
     missing: bool,
-    /// By the recording node's clock.
+    /// The capture time, by the recording node's clock.
     wall: Duration,
     frame: T,
 }
@@ -66,36 +68,38 @@ struct Located<T> {
 #[derive(Debug)]
 struct Filling<T> {
     number: u64,
-    /// What the stitch said when live frames came again.
+    /// The discontinuity that the stitch reported when live frames resumed.
     gap: Option<Discontinuity>,
-    /// The decoder knows nothing: frames from a keyframe on go out before the first one.
+    /// True if the application's decoder has no state, so decode-only frames from the last keyframe must be delivered
+    /// first.
     fresh_decoder: bool,
-    /// Live frames never follow directly: a worker starts again, its legs were behind the recording when they were lost, or some
-    /// were skipped.
+    /// True if the live frames cannot directly follow the last delivered frame. This happens after a worker restart,
+    /// after losing legs that were behind the recording, or after skipping live frames.
     restarted: bool,
-    /// What was handed over from recordings has times by the clocks.
+    /// True if the recorded frames were placed on the timeline using clocks only.
     by_clock: bool,
-    /// Handed over from recordings.
+    /// The number of recorded frames delivered for this gap.
     frames: u64,
-    /// The live frames' place is found, and more of them are waited for: the recording is ahead.
+    /// True if the live frames have been matched but are still behind the recording.
     met: bool,
     abandoned: bool,
-    /// A recording has what is missing, and the live frames that wait for it as well.
+    /// True if a recording is expected to contain both the missing frames and the held live frames.
     promised: bool,
-    /// The recording has given all that there is so far: so many frames, when that was last said.
+    /// The number of recorded frames received when the end of the recording was last reached.
     at_end: Option<u64>,
-    /// That was just now, and they were more than the time before: the last ones are of now, whatever clocks say.
+    /// True if the recording just reached its end and had grown since the previous time. Its last frames are then
+    /// current, whatever the clocks say.
     is_of_now: bool,
-    /// Live frames are dropped as they come.
+    /// If true, live frames are dropped as they arrive.
     skips_live: bool,
-    /// What the stitch said of those.
+    /// The losses that the stitch reported among the dropped live frames.
     skipped: Undecided,
     take: Option<Take>,
-    /// Recorded frames that may be among the held ones.
+    /// Recorded frames that are not delivered yet because they may match held live frames.
     ahead: VecDeque<Located<T>>,
 }
 
-/// One video track. See the module's page.
+/// Joins recorded and live frames on one video track. See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Splice<T> {
     track: usize,
@@ -103,30 +107,30 @@ pub(crate) struct Splice<T> {
     /// [`ROUNDING`] in ticks.
     rounding: i64,
     tail: VecDeque<HandedOver>,
-    /// Contents of the pictures handed over, oldest first.
+    /// The content hashes of recently delivered frames, oldest first.
     pictures: VecDeque<u64>,
-    /// What to add to live frames' times.
+    /// The offset added to the timestamps of live frames.
     shift: i64,
-    /// Times of the last live frames, before that is added, and when they came.
+    /// The unshifted timestamps and arrival times of recent live frames.
     came: VecDeque<(i64, Duration)>,
-    /// No leg has delivered since the last one was lost.
+    /// True if no live frame has arrived since the last leg was lost.
     is_without_legs: bool,
     filling: Option<Filling<T>>,
-    /// Places where frames were missing, so far.
+    /// The number of gaps so far, used to number each `Filling`.
     fillings: u64,
     held: VecDeque<Waiting<T>>,
     out: VecDeque<Out<T>>,
-    /// Frames handed over from recordings, those for decoding only not counted.
+    /// The number of frames delivered from recordings, excluding decode-only frames.
     pub replayed: u64,
-    /// Of the packets that the stitch said are lost, those whose frames came from a recording.
+    /// The number of packets that the stitch reported as lost but a recording supplied.
     pub repaired_packets: u64,
-    /// Switches without proof that a recording has proven.
+    /// The number of unproven switches that a recording later proved.
     pub repaired_switches: u64,
-    /// Live frames that were dropped, since a recording gives them.
+    /// The number of live frames dropped because a recording supplied them.
     pub given_before: u64,
 }
 
-/// What the stitch has counted and a recording may still make up for.
+/// Frames and losses that the stitch has counted but whose outcome still depends on a recording.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Undecided {
     pub frames: u64,
@@ -163,11 +167,12 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Goes on after frames that were handed over in an earlier life, oldest first.
+    /// Resumes after `tail`, the frames that an earlier run delivered, oldest first.
     pub(crate) fn resume(&mut self, tail: impl IntoIterator<Item = HandedOver>) {
         tail.into_iter().for_each(|known| self.remember(known));
         self.begin_filling(|number| {
-            // Until somebody was asked: what it missed is more than what comes meanwhile.
+            // Assume that a recording exists until an agent says otherwise. The missed frames matter more than those
+            // arriving meanwhile.
             let promised = true;
             Filling { fresh_decoder: true, restarted: true, promised, ..Filling::new(number, None) }
         });
@@ -177,7 +182,7 @@ impl<T> Splice<T> {
         self.out.pop_front()
     }
 
-    /// Live frames that wait.
+    /// Returns the number of held live frames and gaps.
     pub(crate) fn held(&self) -> usize {
         self.held.len()
     }
@@ -199,12 +204,12 @@ impl<T> Splice<T> {
         self.filling.is_some()
     }
 
-    /// Whether a recording is to be read.
+    /// Returns whether a recording should be read.
     pub(crate) fn wants_recording(&self) -> bool {
         self.filling.as_ref().is_some_and(|filling| !filling.abandoned && !filling.met) && !self.tail.is_empty()
     }
 
-    /// What is to be read of a recording; `None` when nothing is.
+    /// Describes what to read from a recording, or returns `None` if nothing is needed.
     pub(crate) fn need(&self) -> Option<Need> {
         let filling = self.filling.as_ref().filter(|_| self.wants_recording())?;
         let tail = self.tail.iter().chain(filling.ahead.iter().map(|ahead| &ahead.known)).copied().collect();
@@ -213,11 +218,11 @@ impl<T> Splice<T> {
         Some(Need { filling: filling.number, tail, repeating, fresh_decoder: filling.fresh_decoder, waits })
     }
 
-    /// No leg delivers.
+    /// Records that no leg is delivering frames.
     pub(crate) fn lost_legs(&mut self) {
         self.is_without_legs = true;
         match self.filling.take_if(|filling| filling.met) {
-            // Live frames were on their way to where the recording has got. Now that goes on.
+            // The live frames were still catching up with the recording, so go back to reading the recording.
             Some(Filling { gap, frames, skipped, .. }) => {
                 self.made_up_for(gap, skipped);
                 self.given_before += self.held.len() as u64;
@@ -231,7 +236,8 @@ impl<T> Splice<T> {
         }
     }
 
-    /// After the recording has got further. Where it has come to frames of a leg that is lost by now, it is followed on behind them.
+    /// Called after the recording has advanced. If it has reached the frames of a leg that is now lost, reading
+    /// continues after them.
     fn go_on(&mut self) {
         self.join();
         if self.is_without_legs {
@@ -244,7 +250,7 @@ impl<T> Splice<T> {
         self.filling = Some(new(self.fillings));
     }
 
-    /// The stitch says that live frames are missing here.
+    /// Handles a discontinuity that the stitch reported in the live frames.
     pub(crate) fn gap(&mut self, gap: Discontinuity) {
         match &mut self.filling {
             None if self.tail.is_empty() => self.out.push_back(Out::Gap(gap)),
@@ -255,7 +261,7 @@ impl<T> Splice<T> {
         }
     }
 
-    /// The next live frame.
+    /// Adds the next live frame.
     pub(crate) fn live(&mut self, live: Live<T>) {
         self.is_without_legs = false;
         self.came.push_back((live.time, live.received));
@@ -273,15 +279,15 @@ impl<T> Splice<T> {
         self.join();
     }
 
-    /// A recording is there that has what is missing; it may be read later.
+    /// Records that a recording has the missing frames, even if it cannot be read yet.
     pub(crate) fn promise(&mut self) {
         if let Some(filling) = &mut self.filling {
             filling.promised = true;
         }
     }
 
-    /// Drops the live frames that wait, and those that come until [`Splice::caught_up`]: the recording has them, too. False where
-    /// none is known to.
+    /// Drops the held live frames, and all further ones until [`Splice::caught_up`], because the recording also has
+    /// them. Returns false and drops nothing if no such recording is known.
     pub(crate) fn skip_live(&mut self) -> bool {
         let has_them = |filling: &&mut Filling<T>| filling.promised && !filling.met && !filling.abandoned;
         let Some(filling) = self.filling.as_mut().filter(has_them) else { return false };
@@ -296,7 +302,7 @@ impl<T> Splice<T> {
         true
     }
 
-    /// Live frames wait for the recording, or are dropped until it is near.
+    /// Returns whether live frames are being held or dropped while the recording is read.
     pub(crate) fn waits_for_recording(&self) -> bool {
         !self.held.is_empty() || self.skips_live()
     }
@@ -305,14 +311,14 @@ impl<T> Splice<T> {
         self.filling.as_ref().is_some_and(|filling| filling.skips_live)
     }
 
-    /// Live frames wait for the recording again.
+    /// Stops dropping live frames and holds them again.
     pub(crate) fn hold_live(&mut self) {
         if let Some(filling) = &mut self.filling {
             (filling.skips_live, filling.promised, filling.is_of_now) = (false, false, false);
         }
     }
 
-    /// The recording has given all that there is so far: live frames are found in it soon, or never.
+    /// Records that the end of the recording was reached. The held live frames will match it soon or never.
     pub(crate) fn caught_up(&mut self) {
         self.hold_live();
         let Some(filling) = &mut self.filling else { return };
@@ -323,17 +329,17 @@ impl<T> Splice<T> {
         }
     }
 
-    /// No recording will give what is missing: it is told, and live frames go on.
+    /// Stops waiting for a recording. The gap is reported and live frames continue.
     pub(crate) fn abandon(&mut self) {
         if let Some(filling) = &mut self.filling {
             (filling.abandoned, filling.skips_live) = (true, false);
-            // Equal to live frames, and not proven to be the same.
+            // These frames equal live frames in content but were not proven to be the same frames.
             filling.ahead.clear();
             self.join();
         }
     }
 
-    /// How far the frames handed over are behind.
+    /// Returns the age of the last delivered frame while a gap is being filled, and otherwise zero.
     pub(crate) fn backlog(&self, now: Duration) -> Duration {
         match (&self.filling, self.tail.back()) {
             (Some(_), Some(last)) => now.saturating_sub(last.wall),
@@ -382,21 +388,21 @@ impl<T> Filling<T> {
     }
 }
 
-/// Those that come more than once.
+/// Returns the hashes that occur more than once.
 pub(crate) fn repeating(hashes: impl Iterator<Item = u64>) -> Vec<u64> {
     let mut seen = HashSet::new();
     hashes.filter(|hash| !seen.insert(*hash)).collect()
 }
 
-/// When the camera's time was 0, in ticks since 1970 with the sign turned: the middle one of what frames say, since some are
-/// stamped hours off.
+/// Returns the offset in ticks from Unix time to the frames' timestamps. It uses the median, because some timestamps
+/// are hours off.
 pub(crate) fn zero(frames: impl Iterator<Item = (i64, Duration)>, clock_rate: f64) -> i64 {
     let mut zeros: Vec<i64> = frames.map(|(time, wall)| time - (wall.as_secs_f64() * clock_rate) as i64).collect();
     zeros.sort_unstable();
     zeros.get(zeros.len() / 2).copied().unwrap_or(0)
 }
 
-/// The time by a clock that is so many milliseconds ahead.
+/// Adds `ahead` milliseconds, which may be negative, to `time`.
 pub(crate) fn shifted(time: Duration, ahead: i64) -> Duration {
     let apart = Duration::from_millis(ahead.unsigned_abs());
     if ahead < 0 { time.saturating_sub(apart) } else { time + apart }

@@ -1,4 +1,4 @@
-//! The legs that play, and reading them in turn.
+//! Holds the legs that are playing and polls them for packets.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -9,21 +9,21 @@ use mtxfleet_wire::LegId;
 
 use crate::leg::{Leg, LegError, LegItem};
 
-/// A leg that plays.
+/// A playing leg and its state in the session.
 pub(crate) struct Running {
     pub id: LegId,
     pub key: LegKey,
     pub leg: Leg,
-    /// When anything last came; for a leg that has brought nothing yet, when it was opened.
+    /// The time of the last packet or sender report, or the opening time if nothing has arrived.
     pub heard: Duration,
-    /// A media packet has come.
+    /// True once a media packet has arrived.
     pub flowing: bool,
 }
 
-/// The next item of any leg, with the leg's index; `None` as item is the leg's end. Cancel-safe.
+/// Returns the next item from any leg, with the leg's index. An item of `None` means that the leg has ended.
+/// Cancel-safe.
 ///
-/// The youngest leg is asked first: in a handover it is the one that has to catch up, and what the older one has
-/// meanwhile is there at the next call.
+/// The newest leg is polled first, because it has to catch up during a handover.
 pub(crate) async fn next_item(legs: &mut [Running]) -> (usize, Option<Result<LegItem, LegError>>) {
     poll_fn(|context| {
         for (index, running) in legs.iter_mut().enumerate().rev() {

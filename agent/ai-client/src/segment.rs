@@ -1,5 +1,5 @@
-//! Segment files of MediaMTX's recordings (`recordFormat: fmp4`), for the agents that hand them out: what a file is, how far it
-//! is whole, and which frames it has. A file that was cut off is read as far as it goes.
+//! Reads MediaMTX's recording segment files (`recordFormat: fmp4`) for the agents that serve them. It identifies a
+//! file, finds the end of its complete data and indexes its frames. A truncated file is read as far as possible.
 
 mod cut;
 
@@ -12,34 +12,35 @@ use crate::fmp4::{Parser, Sample};
 use crate::packets;
 pub use cut::Cut;
 
-/// More than any file has before its first fragment.
+/// An upper bound on the size of a file's header, which is everything before the first fragment.
 pub const LONGEST_HEAD: usize = 64 << 10;
 
-/// Read from the disk at a time.
+/// The number of bytes read from disk at a time.
 const PIECE: usize = 1 << 20;
 
-/// Milliseconds on either side of a time: clocks are apart, and keyframes may be.
+/// The milliseconds indexed on each side of a requested time, to allow for clock differences and long keyframe
+/// intervals.
 const AROUND: u64 = 60_000;
 
-/// What a segment's file says of itself.
+/// The metadata in a segment file's header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
-    /// The same for all segments between which nothing is missing.
+    /// The ID of the recording run. Segments of one run have no gaps between them.
     pub run: String,
-    /// Place among those.
+    /// The index of the segment within its run.
     pub number: u64,
-    /// When its first frame came, by the clock of the node.
+    /// The time of the first frame, by the node's clock.
     pub start: UnixMillis,
     /// Bytes before the first fragment.
     pub length: u64,
 }
 
 impl Head {
-    /// Of the first [`LONGEST_HEAD`] bytes of a file; `None` for one that is no segment, or an empty one.
+    /// Parses the first [`MAX_HEAD_BYTES`] bytes of a file. Returns `None` if the file is empty or is not a segment.
     #[must_use]
     pub fn parse(beginning: &[u8]) -> Option<Self> {
         let mut parser = Parser::default();
-        // What follows the description may be damaged.
+        // Parse only up to the end of `moov`, because later data may be damaged.
         let _ = parser.push(beginning.get(..end_of(beginning, b"moov")?)?);
         let segment = parser.segment()?;
         let start = UnixMillis(u64::try_from(segment.ntp / 1_000_000).ok()?);
@@ -47,7 +48,7 @@ impl Head {
     }
 }
 
-/// Where the first box of this kind ends, which may be behind these bytes.
+/// Returns the end offset of the first box of type `kind`. The offset may lie beyond `boxes`.
 fn end_of(boxes: &[u8], kind: &[u8; 4]) -> Option<usize> {
     let mut at = 0;
     loop {
@@ -59,16 +60,16 @@ fn end_of(boxes: &[u8], kind: &[u8; 4]) -> Option<usize> {
     }
 }
 
-/// Where a fragment stands in its file.
+/// The position of a fragment in its file.
 #[derive(Debug, Clone, Copy)]
 struct Part {
     begin: u64,
-    /// Where its description ends.
+    /// The offset at which the `moof` box ends and the `mdat` box begins.
     data: u64,
     end: u64,
 }
 
-/// The whole fragments, from the begin of one on.
+/// Lists the complete fragments from offset `from`, which must be the start of a fragment.
 fn parts(file: &mut (impl Read + Seek), from: u64) -> io::Result<Vec<Part>> {
     let length = file.seek(SeekFrom::End(0))?;
     let mut behind = |at: u64, kind: &[u8; 4]| {
@@ -91,19 +92,20 @@ fn parts(file: &mut (impl Read + Seek), from: u64) -> io::Result<Vec<Part>> {
     Ok(parts)
 }
 
-/// Where the last fragment ends that is whole, looking from the begin of one on. What a power cut or a full disk has left
-/// behind it is none.
+/// Returns the end offset of the last complete fragment, scanning from the fragment at `from`. This excludes partial
+/// data left by a power cut or a full disk.
 ///
 /// # Errors
-/// When the file cannot be read.
+/// Fails if the file cannot be read.
 pub fn whole(file: &mut (impl Read + Seek), from: u64) -> io::Result<u64> {
     Ok(parts(file, from)?.last().map_or(from, |last| last.end))
 }
 
-/// When what came whole of a file ends, pictures or sound, by the clock of the node; `head` is what stands before the first fragment.
+/// Returns the end time of the file's last complete fragment over all tracks, by the node's clock. `head` is the file's
+/// header.
 ///
 /// # Errors
-/// When the file cannot be read, or has nothing.
+/// Fails if the file cannot be read or has no complete fragment.
 pub fn end(file: &mut (impl Read + Seek), head: &[u8]) -> io::Result<UnixMillis> {
     let parts = parts(file, head.len() as u64)?;
     let last = parts.last().ok_or(io::ErrorKind::InvalidData)?;
@@ -114,41 +116,43 @@ pub fn end(file: &mut (impl Read + Seek), head: &[u8]) -> io::Result<UnixMillis>
     read.ok().and_then(|()| parser.next_end()).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// The frames of a segment's first H.264 or H.265 track, in the order of the file.
+/// The frames of a segment's first H.264 or H.265 track, in file order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     pub frames: Vec<Indexed>,
 }
 
-/// One of them.
+/// One frame in an [`Index`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Indexed {
-    /// Of its pictures, as workers reckon it.
+    /// The content hash, computed in the same way as in workers.
     pub hash: u64,
-    /// Presentation time on the line of the run.
+    /// The presentation time on the run's timeline.
     pub ticks: i64,
-    /// When it came, by the clock of the node.
+    /// The frame's time, by the node's clock.
     pub wall: UnixMillis,
     pub keyframe: bool,
-    /// Where its fragment begins in the file.
+    /// The file offset of the frame's fragment.
     pub at: u64,
 }
 
 impl Index {
-    /// Of a whole file, or of one that is cut off or damaged: as far as it can be read.
+    /// Indexes a whole file. A truncated or damaged file is indexed as far as it can be read.
     ///
     /// # Errors
-    /// When the file cannot be read, or is no segment.
+    /// Fails if the file cannot be read or is not a segment.
     pub fn read(file: impl Read) -> io::Result<Self> {
         Self::parse(Parser::default(), file)
     }
 
-    /// Of what lies a minute around a time, or around the end that is nearest to it: a file may have an hour. All of it where no
-    /// keyframe is near. `head` is what stands before the first fragment. By the clock of whoever saw that it was `written` last: the
-    /// frames may have the camera's own.
+    /// Indexes one minute on each side of `time`, because a file can hold an hour. If no keyframe precedes `time` in
+    /// that range, it indexes the whole file.
+    ///
+    /// `head` is the file's header. `written` is the file's modification time on the same clock as `time`. It is needed
+    /// because the frames may use the camera's clock. `time` is clamped to the file's range.
     ///
     /// # Errors
-    /// As [`Self::read`].
+    /// See [`Self::read`].
     pub fn near(file: &mut (impl Read + Seek), head: &[u8], time: UnixMillis, written: UnixMillis) -> io::Result<Self> {
         let parts = parts(file, head.len() as u64)?;
         let (Some(first), Some(last)) = (parts.first(), parts.last()) else { return Self::read(head) };

@@ -1,6 +1,7 @@
-//! The one task that owns a stream: it reads legs, feeds the stitch, hands frames over, and carries out what
-//! [`crate::leg_change`] decides. Nothing here is shared, so there is no lock. `legs` has what is done with legs, `telling`
-//! what is told.
+//! The task that owns a stream. It reads legs, feeds the stitch, delivers frames and performs the actions of
+//! [`crate::leg_change`]. Its state is not shared, so it needs no locks.
+//!
+//! `legs` opens, reads and closes legs. `reporting` sends reports to the fleet and publishes the stream's status.
 
 use std::collections::HashMap;
 use std::pin::{Pin, pin};
@@ -32,28 +33,28 @@ mod telling;
 
 use telling::Moved;
 
-/// The stitch's time rules want to be asked some ten times a second.
+/// The stitch needs a tick about ten times per second to apply its timeouts.
 const TICK: Duration = Duration::from_millis(100);
 
-/// What may wait for an application that is behind while a leg is being brought up, besides what the assembly may hold.
+/// The maximum number of items queued for a slow application while a new leg starts. The memory budget also applies.
 const MOVE_ITEMS: usize = 1024;
 
-/// A server that has the stream is waited for so many times as long as one that does not: its camera may take three pictures a
-/// minute.
+/// The factor by which `open_timeout` is extended once a server has the stream. A camera may send as few as three
+/// frames per minute.
 const SLOW_CAMERA: u32 = 3;
 
-/// The recording is read on while no more than these wait for the application.
+/// The replay pauses while more than this many items are queued for the application.
 const REPLAY_ITEMS: usize = 4;
 
-/// Where the session sends things.
+/// The session's output channels.
 pub(crate) struct Outlets {
     pub to_app: mpsc::Sender<Result<Item, Error>>,
     pub reports: mpsc::Sender<WorkerReport>,
     pub status: watch::Sender<Status>,
     pub lag: watch::Sender<Lag>,
-    /// Told once: the tracks when the first packet came, or why none does.
+    /// Receives the tracks when the first packet arrives, or the error if the stream does not open.
     pub ready: oneshot::Sender<Result<Vec<Track>, Error>>,
-    /// The tracks are told as soon as a leg plays.
+    /// If true, `ready` is signalled as soon as a leg plays, without waiting for a packet.
     pub without_packets: bool,
 }
 
@@ -63,7 +64,7 @@ pub(crate) struct Session {
     settings: CheckedConfig,
     started: Instant,
     leg_changes: LegChanges,
-    /// From the first leg on.
+    /// Created when the first leg opens.
     assembly: Option<Assembly>,
     legs: Vec<Running>,
     opening: JoinSet<Opened>,
@@ -71,25 +72,25 @@ pub(crate) struct Session {
     closing: JoinSet<()>,
     moved: Option<Moved>,
     last_pause: Option<Duration>,
-    /// Recordings, while they are read.
+    /// Reads recordings to fill gaps.
     replay: Replay,
-    /// Where a second leg can go; `None` without one.
+    /// Finds nodes for the second leg. `None` without redundancy.
     spread: Option<Spread>,
     resuming: Option<Resuming>,
-    /// The last tick.
+    /// The time of the last tick.
     ticked: Duration,
-    /// Since when nothing delivers.
+    /// The time since which no leg has been delivering.
     away_since: Option<Duration>,
     outage: Outage,
-    /// How long the camera may take for its next picture.
+    /// The longest expected pause between the camera's frames.
     longest_pause: Duration,
-    /// What the application has not taken yet.
+    /// Tracks the items that the application has not read yet.
     unread: lag::Waiting,
-    /// It was said why the stream does not open at once.
+    /// True once a failure to open the stream has been logged.
     warned: bool,
-    /// Servers that refused the login in a row, before any delivered.
+    /// The number of consecutive authentication failures. It matters only before the stream has opened.
     refusals: u32,
-    /// Why the stream is over.
+    /// The error that ends the stream.
     fatal: Option<Error>,
     to_app: mpsc::Sender<Result<Item, Error>>,
     reports: mpsc::Sender<WorkerReport>,
@@ -98,7 +99,7 @@ pub(crate) struct Session {
     without_packets: bool,
 }
 
-/// What the loop woke up for.
+/// The event that woke the session loop.
 enum Step {
     Event(FleetEvent),
     Opened(Opened),
@@ -159,7 +160,7 @@ impl Session {
     /// Runs until the application closes or drops its stream, or the stream is over.
     pub(crate) async fn run(mut self, mut events: mpsc::Receiver<FleetEvent>, mut stop: oneshot::Receiver<()>) {
         let mut next_tick = Duration::ZERO;
-        // Not one for each frame: setting it takes time.
+        // Reuse one timer, because creating a timer for each frame is costly.
         let mut timer = pin!(tokio::time::sleep(next_tick));
         loop {
             self.settle();
@@ -181,7 +182,7 @@ impl Session {
                 Step::Places(places) => self.leg_changes.spread(self.now(), &places, &self.settings),
                 Step::Owner => {
                     if let Some(target) = self.settings.given.follow.as_ref().and_then(Follow::target) {
-                        tracing::info!(stream = %self.settings.stream, %target, "the stream is there now");
+                        tracing::info!(stream = %self.settings.stream, %target, "the stream has a new owner");
                         self.leg_changes.follow(self.now(), target);
                     }
                 }
@@ -200,7 +201,8 @@ impl Session {
         self.shut_down().await;
     }
 
-    /// Awaits and decides nothing. A frame that waits for the application is handed over here.
+    /// Waits for the next event without acting on it. It also passes a queued item to the application when the channel
+    /// has room.
     async fn select(
         &mut self,
         events: &mut mpsc::Receiver<FleetEvent>,
@@ -240,8 +242,8 @@ impl Session {
         step
     }
 
-    /// Reading pauses while the application is behind, except while a leg is being brought up: that goes on within these
-    /// bounds, so that a node can drain, and a lost leg be replaced, whatever the application is busy with.
+    /// Returns whether to read from the legs. Reading pauses while the application is behind. During a move or replay
+    /// it continues within limits, so that a busy application cannot block a drain or a reconnect.
     fn may_read(&self) -> bool {
         let Some(assembly) = &self.assembly else { return true };
         let is_brought_up = assembly.splice.is_filling() || self.leg_changes.state() != State::Live;
@@ -257,7 +259,7 @@ impl Session {
         self.leg_changes.apply(self.now(), input);
     }
 
-    /// Hands over what there is room for, and carries out what was decided, until nothing new comes of it.
+    /// Performs pending actions until none are left, and delivers as many items as the channel accepts.
     fn settle(&mut self) {
         loop {
             for key in self.assembly.as_mut().map(|assembly| std::mem::take(&mut assembly.covered)).unwrap_or_default()
@@ -282,11 +284,11 @@ impl Session {
             && let Ok(permit) = self.to_app.try_reserve()
             && let Some(item) = assembly.take()
         {
-            // The place that is reserved counts as well.
+            // The reserved slot is included in the count, so subtract it.
             self.unread.add(now, waiting_in(&self.to_app).saturating_sub(1));
             permit.send(Ok(item));
         }
-        // What waits now, the application keeps waiting.
+        // Any items still queued are now waiting for the application.
         if let Some(assembly) = &mut self.assembly {
             self.replay.tend(now, assembly);
         }
@@ -298,13 +300,13 @@ impl Session {
             Action::Open { leg, target } => self.open(leg, target),
             Action::Close { leg } => self.close(&leg),
             Action::Acknowledge { drain, leg } => {
-                tracing::info!(%drain, %leg, "the node of this leg will drain");
+                tracing::info!(%drain, %leg, "this leg's node is about to drain");
                 let counters = self.assembly.as_ref().map(Assembly::counters);
                 self.report(WorkerReport::Acknowledged { drain, worker: self.settings.worker.clone(), leg, counters });
             }
             Action::Moved { .. } | Action::Returned { .. } | Action::Replaced => self.has_moved(action),
             Action::Failed { drain, leg, why } => {
-                tracing::warn!(%drain, %leg, why, "no other node would take this leg; it stays");
+                tracing::warn!(%drain, %leg, why, "cannot move this leg to another node; staying on the current node");
                 self.report(WorkerReport::Failed { drain, worker: self.settings.worker.clone(), leg, why });
             }
         }
@@ -317,14 +319,14 @@ impl Session {
         }
     }
 
-    /// Why the stream is over, when it is.
+    /// Returns the error that ends the stream, if there is one.
     fn verdict(&mut self) -> Option<Error> {
         if let Some(fatal) = self.fatal.take() {
             return Some(fatal);
         }
         let away = self.now().saturating_sub(self.away_since?);
         let why = || self.leg_changes.last_errors();
-        // There is one once a server plays.
+        // The assembly exists once a server has started playing.
         let patience =
             self.settings.given.open_timeout.saturating_mul(self.assembly.as_ref().map_or(1, |_| SLOW_CAMERA));
         match (&self.ready, self.settings.given.give_up_after) {
@@ -347,7 +349,7 @@ impl Session {
         let _ = self.to_app.send(Err(error)).await;
     }
 
-    /// Says TEARDOWN on every leg, bounded by [`Leg::close`].
+    /// Sends TEARDOWN on every leg. [`Leg::close`] bounds the wait.
     async fn shut_down(mut self) {
         self.opening.shutdown().await;
         for id in self.legs.iter().map(|running| running.id.clone()).collect::<Vec<_>>() {
@@ -359,26 +361,27 @@ impl Session {
     }
 }
 
-/// All streams of a process tick together, so that it is woken once for them.
+/// Returns the time until the next tick. All streams in a process tick together, to minimize wake-ups.
 fn until_tick() -> Duration {
     static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
     TICK - Duration::from_nanos((FIRST.elapsed().as_nanos() % TICK.as_nanos()) as u64)
 }
 
-/// Items that the application has not taken.
+/// Returns the number of items in the application's channel.
 fn waiting_in(to_app: &mpsc::Sender<Result<Item, Error>>) -> usize {
     to_app.max_capacity() - to_app.capacity()
 }
 
-/// As [`LegId::has_record`] wants it.
-#[expect(clippy::expect_used, reason = "a UUID is 36 characters that every id may hold")]
+/// Generates a leg ID in the UUID format that [`LegId::has_record`] recognizes.
+#[expect(clippy::expect_used, reason = "a UUID contains only characters that are valid in an ID")]
 fn fresh_leg_id() -> LegId {
     let random = uuid::Uuid::new_v4().into_bytes();
     let id = uuid::Builder::from_custom_bytes(random).into_uuid();
     LegId::new(id.to_string()).expect("a UUID is a valid leg id")
 }
 
-/// `None` when there is nothing to be superseded, or nobody to say so any more.
+/// Waits until another instance takes over the checkpoint. Returns `None` if there are no checkpoints or the writer has
+/// stopped.
 async fn superseded(resuming: &mut Option<Resuming>) -> Option<CheckpointError> {
     let resuming = resuming.as_mut().filter(|resuming| !resuming.superseded.is_terminated())?;
     (&mut resuming.superseded).await.ok()

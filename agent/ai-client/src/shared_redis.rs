@@ -1,4 +1,5 @@
-//! One connection to Redis for all streams of a process: for their reports, records and checkpoints. Notices come by others.
+//! One Redis connection shared by all streams in a process, for reports, records and checkpoints. Notices use separate
+//! connections.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -11,13 +12,13 @@ use tokio::time::Instant;
 
 use crate::lock;
 
-/// For each step of a connection, and for each answer.
+/// The timeout for each connection step and each response.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// When Redis cannot be connected to, nobody tries for this long.
+/// After a failed connection attempt, requests fail immediately for this long.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Those that streams have, by what leads there.
+/// The Redis servers in use, keyed by a hash of their connection settings.
 static ALL: Mutex<Vec<(u64, Weak<Server>)>> = Mutex::new(Vec::new());
 
 #[derive(Debug, Clone)]
@@ -26,7 +27,7 @@ pub(crate) struct SharedRedis(Arc<Server>);
 #[derive(Debug)]
 struct Server {
     redis: Redis,
-    /// Any of the fleet's.
+    /// One of the fleet's keys, which selects the right server in a Redis Cluster.
     key: String,
     state: tokio::sync::Mutex<Link>,
 }
@@ -34,19 +35,19 @@ struct Server {
 #[derive(Debug, Default)]
 struct Link {
     lent: Option<Lent>,
-    /// When the last attempt failed, and why.
+    /// The time and error of the last failed connection attempt.
     failed: Option<(Instant, String)>,
 }
 
 #[derive(Debug, Clone)]
 struct Lent {
     connection: MultiplexedConnection,
-    /// Tells it from the one that comes after it.
+    /// Distinguishes this connection from its replacement by pointer identity.
     mark: Arc<()>,
 }
 
 impl SharedRedis {
-    /// `led_by` is alike for all that lead to the same Redis in the same way.
+    /// Returns the shared connection for `settings_hash`, creating it if necessary.
     pub(crate) fn new(led_by: u64, redis: Redis, key: String) -> Self {
         let mut all = lock(&ALL);
         all.retain(|(_, known)| known.strong_count() > 0);
@@ -62,29 +63,35 @@ impl SharedRedis {
         &self.0.redis
     }
 
+    /// Runs a command.
+    ///
     /// # Errors
-    /// Why there is no answer, in words. Whether Redis has carried it out is then unknown.
+    /// Returns the error message. Redis may or may not have executed the command.
     pub(crate) async fn ask<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, String> {
         let mut lent = self.lend().await?;
         let answer = command.query_async(&mut lent.connection).await;
         self.take_back(&lent, answer).await
     }
 
+    /// Returns whether `key` exists.
+    ///
     /// # Errors
-    /// As [`SharedRedis::ask`].
+    /// See [`SharedRedis::ask`].
     pub(crate) async fn exists(&self, key: String) -> Result<bool, String> {
         self.ask(redis::cmd("EXISTS").arg(key)).await
     }
 
+    /// Runs a Lua script.
+    ///
     /// # Errors
-    /// As [`SharedRedis::ask`].
+    /// See [`SharedRedis::ask`].
     pub(crate) async fn run(&self, script: &ScriptInvocation<'_>) -> Result<Vec<String>, String> {
         let mut lent = self.lend().await?;
         let answer = script.invoke_async(&mut lent.connection).await;
         self.take_back(&lent, answer).await
     }
 
-    /// Whoever comes while it is made waits for it.
+    /// Returns the connection, connecting if necessary. Concurrent callers wait for the same attempt.
     async fn lend(&self) -> Result<Lent, String> {
         let mut state = self.0.state.lock().await;
         if let Some(lent) = &state.lent {
@@ -110,7 +117,7 @@ impl SharedRedis {
         }
     }
 
-    /// A connection that failed once is lent to nobody again, whatever the failure was: another may lead to a better Redis.
+    /// Discards the connection after any error, because a new connection may reach a healthier server.
     async fn take_back<T>(&self, lent: &Lent, answer: RedisResult<T>) -> Result<T, String> {
         if answer.is_err() {
             self.0.state.lock().await.lent.take_if(|last| Arc::ptr_eq(&last.mark, &lent.mark));
@@ -129,7 +136,7 @@ pub(crate) mod tests {
     use crate::StreamConfig;
     use crate::config::CheckedConfig;
 
-    /// `None`, said loudly, when there is no redis-server on this machine.
+    /// Starts a Redis server. If redis-server is not installed, reports the test as skipped and returns `None`.
     pub(crate) async fn a_redis(what: &str) -> Option<(Redis, tempfile::TempDir)> {
         if let Err(error) = programs::find("redis-server") {
             notes::skipped(what, &format!("{error:#}"));
@@ -157,7 +164,7 @@ pub(crate) mod tests {
         let mut accepted = async || -> u64 {
             let info: String = redis::cmd("INFO").arg("stats").query_async(&mut other).await.expect("INFO");
             let figure = info.lines().find_map(|line| line.strip_prefix("total_connections_received:"));
-            figure.expect("a figure").trim().parse().expect("a number")
+            figure.expect("the statistic is present").trim().parse().expect("a number")
         };
         let before = accepted().await;
         let streams = ["cam1", "cam2", "cam3"].map(|stream| settings(stream, &redis));
@@ -170,7 +177,7 @@ pub(crate) mod tests {
             .query_async(&mut killer)
             .await
             .expect("killed");
-        // Whoever finds it cut is told so, and the next one is not.
+        // The first request finds the broken connection and fails. The next request reconnects.
         let _ = ask(&streams[0]).await;
         assert_eq!(ask(&streams[1]).await, Ok(false));
     }

@@ -1,5 +1,5 @@
-//! Streams of one process that speak with the same fleet in the same way share what they do it by: one connection, however many
-//! streams. Each is told what concerns it, and how all of them fare is told at once.
+//! Shares one event subscription and one status uplink among all streams in a process that use the same fleet settings.
+//! Each stream receives only the events that concern it, and the status records of all streams are sent together.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, Weak};
@@ -14,22 +14,23 @@ use crate::uplink::{Figures, tell_records};
 use crate::vouching::Vouching;
 use crate::{lock, notices};
 
-/// Events that may wait on their way from Redis or an agent.
+/// The capacity of the event queues from Redis and from agents.
 const QUEUE: usize = 64;
 
-/// A connection that no stream needs ends within this.
+/// How often a feed checks whether any stream still uses it.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// By [`CheckedConfig::speaks_by`].
+/// The active feeds, keyed by [`CheckedConfig::connection_key`].
 static FEEDS: Mutex<Vec<(u64, Weak<Feed>)>> = Mutex::new(Vec::new());
 
-/// Lives as long as the task that follows the fleet.
+/// A shared subscription. It lives as long as the task that follows the fleet.
 #[derive(Debug, Default)]
 struct Feed {
-    /// A runtime that nobody drives any more would keep the streams of others from hearing anything.
+    /// The runtime that the feed's task runs on. Feeds are not shared across runtimes, because a stopped runtime would
+    /// block the others' events.
     runtime: Option<tokio::runtime::Id>,
     listeners: Mutex<Vec<Listener>>,
-    /// Theirs, so that an agent tells of no others.
+    /// The listeners' worker IDs, which agents use to filter events.
     workers: watch::Sender<BTreeSet<WorkerId>>,
 }
 
@@ -41,9 +42,9 @@ struct Listener {
     events: mpsc::Sender<FleetEvent>,
 }
 
-/// Tells a stream of its fleet, and the fleet of the stream, until the receiver is dropped.
+/// Subscribes a stream to fleet events and reports its status to the fleet, until the receiver is dropped.
 pub(crate) fn join(settings: &CheckedConfig, http: &reqwest::Client, figures: Figures) -> mpsc::Receiver<FleetEvent> {
-    // Free space for a whole queue of the feed's, while the stream is busy with the one before.
+    // Leave room for a full feed queue while the stream is still handling the previous one.
     let (events, heard) = mpsc::channel(2 * QUEUE);
     let (worker, stream) = (settings.worker.clone(), settings.stream.clone());
     let listener = Listener { worker, stream, figures, events };
@@ -77,7 +78,7 @@ async fn follow(feed: Arc<Feed>, settings: CheckedConfig, http: reqwest::Client)
             feed.tell(&event);
         }
     };
-    // Each by itself, since agents that vouch for an order may take their time.
+    // Run these concurrently, because verifying a command with the agents can be slow.
     let working = futures::future::join4(
         notices::run(&settings, &http, feed.workers.subscribe(), from_redis, from_agents),
         tell_records(settings.clone(), http.clone(), || feed.records()),
@@ -105,13 +106,14 @@ impl Feed {
     fn tell(&self, event: &FleetEvent) {
         for listener in &*lock(&self.listeners) {
             if let Some(event) = event_for(event, &listener.worker, &listener.stream) {
-                // One whose queue is full is stuck, and misses it.
+                // A listener with a full queue is stuck and misses the event.
                 let _ = listener.events.try_send(event);
             }
         }
     }
 
-    /// What came by Redis. A notice moves nobody yet: by the time that the order comes it is known whom it may name.
+    /// Dispatches an event from Redis, verifying the targets of move commands first. A notice is dispatched immediately
+    /// and starts the lookup, so that the result is ready when the command arrives.
     async fn tell_if_vouched_for(&self, mut event: FleetEvent, vouching: &mut Vouching) {
         match &mut event.what {
             EventKind::DrainNotice(notice) => {
@@ -135,20 +137,21 @@ impl Feed {
         legs
     }
 
-    /// How each stream fares now.
+    /// Returns the current status record of each open stream.
     fn records(&self) -> Vec<WorkerRecord> {
         let listeners = lock(&self.listeners);
-        // One that was closed has taken its record back.
+        // A closed stream has already deleted its record.
         let open = listeners.iter().filter(|listener| listener.figures.status.borrow().state != State::Closed);
         open.map(|listener| listener.figures.record(&listener.worker, &listener.stream)).collect()
     }
 
-    /// Whoever joins holds the same lock, so that nobody joins what ends.
+    /// Removes closed listeners and returns whether none are left. It holds the same lock as `join`, so no stream can
+    /// join a feed that is ending.
     fn is_left(&self) -> bool {
         let mut feeds = lock(&FEEDS);
         let mut listeners = lock(&self.listeners);
         listeners.retain(|listener| !listener.events.is_closed());
-        // That is told with the next connection: nothing is lost by hearing of somebody who has left.
+        // Do not resubscribe for this change. Extra events for a departed worker are harmless.
         self.workers.send_if_modified(|workers| {
             workers.retain(|worker| listeners.iter().any(|listener| listener.worker == *worker));
             false
@@ -160,13 +163,13 @@ impl Feed {
     }
 }
 
-/// The event with no other legs than those of this worker's stream; `None` where it says nothing to it.
+/// Returns the event with only the legs of this worker and stream, or `None` if the event is irrelevant to workers.
 fn event_for(event: &FleetEvent, worker: &WorkerId, stream: &StreamName) -> Option<FleetEvent> {
     let ours = |legs: &[LegNotice]| -> Vec<LegNotice> {
         legs.iter().filter(|leg| leg.worker == *worker && leg.stream == *stream).cloned().collect()
     };
     let what = match &event.what {
-        // Also without a leg of ours: nobody moves to a node that drains.
+        // Forward the notice even if it names none of this stream's legs, so that the stream avoids the draining node.
         EventKind::DrainNotice(notice) => EventKind::DrainNotice(DrainNotice {
             drain: notice.drain.clone(),
             node: notice.node.clone(),
@@ -225,7 +228,7 @@ mod tests {
         notice.legs.iter().map(|leg| leg.leg.as_str()).collect()
     }
 
-    /// An agent that tells whoever comes of one drain, and counts them.
+    /// Uses a mock agent that sends one drain notice to each client and counts the clients.
     #[tokio::test]
     async fn a_hundred_streams_take_one_connection_and_each_hears_of_itself() {
         let agent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -249,7 +252,7 @@ mod tests {
                     let _ = came.send(());
                     let _ = told.wait_for(|told| *told).await;
                     let _ = client.write_all(format!("id: e1\ndata: {event}\n\n").as_bytes()).await;
-                    // Open until the client goes.
+                    // Keep the connection open until the client closes it.
                     let _ = client.read(&mut asked).await;
                 });
             }
@@ -268,10 +271,10 @@ mod tests {
         tell.send_replace(true);
         for (name, heard) in names.iter().zip(&mut streams) {
             let event =
-                tokio::time::timeout(Duration::from_secs(20), heard.recv()).await.expect("in time").expect("told");
+                tokio::time::timeout(Duration::from_secs(20), heard.recv()).await.expect("in time").expect("an event");
             assert_eq!(legs(&event), [format!("w-{name}")]);
         }
-        assert!(clients.try_recv().is_err(), "nobody else came");
+        assert!(clients.try_recv().is_err(), "only one client connected");
         drop(streams);
         let ended = async {
             while lock(&FEEDS).iter().any(|(of, feed)| *of == key && feed.strong_count() > 0) {
@@ -304,7 +307,7 @@ mod tests {
         };
         let within = Duration::from_secs(20);
         let mut first = open("w1");
-        tokio::time::timeout(within, first.recv()).await.expect("in time").expect("told");
+        tokio::time::timeout(within, first.recv()).await.expect("in time").expect("an event");
         let _second = open("w2");
         let mut ask = async || tokio::time::timeout(within, asked.recv()).await.expect("in time").expect("asked");
         assert_eq!(ask().await, ("replay=64&workers=w1".to_owned(), None));
@@ -334,11 +337,11 @@ mod tests {
         let feed = Feed::default();
         open.chain([gone]).map(listener).for_each(|listener| feed.add(listener));
         let _ = rustls::crypto::ring::default_provider().install_default();
-        // The first is not there.
+        // The first agent is unreachable.
         let agents = vec!["http://127.0.0.1:1".to_owned(), url];
         let config = StreamConfig { agents, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1", "lab") };
         let settings = CheckedConfig::try_from(config).expect("valid");
-        let both = async { [told.recv().await.expect("told"), told.recv().await.expect("told")].concat() };
+        let both = async { [told.recv().await.expect("first batch"), told.recv().await.expect("second batch")].concat() };
         let streams = tokio::select! {
             () = tell_records(settings, reqwest::Client::new(), || feed.records()) => unreachable!("it never ends"),
             streams = tokio::time::timeout(Duration::from_secs(20), both) => streams.expect("in time"),
@@ -352,7 +355,7 @@ mod tests {
         let event = notice(&[("w", "cam1"), ("w", "cam2"), ("v", "cam1")]);
         let hears = |worker: &str, stream: &str| {
             let (worker, stream) = (WorkerId::new(worker).expect("valid"), StreamName::new(stream).expect("valid"));
-            event_for(&event, &worker, &stream).expect("told")
+            event_for(&event, &worker, &stream).expect("a relevant event")
         };
         assert_eq!(legs(&hears("w", "cam1")), ["w-cam1"]);
         assert!(legs(&hears("v", "cam2")).is_empty());

@@ -1,4 +1,4 @@
-//! Server-sent events: the parser (WHATWG HTML, section 9.2.6), and one connection to one agent.
+//! A parser for server-sent events (WHATWG HTML, section 9.2.6), and the client for an agent's event stream.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,19 +8,19 @@ use mtxfleet_wire::{FleetEvent, WorkerId};
 use tokio::sync::mpsc;
 use url::Url;
 
-/// A single event must fit into this; agents tell of no more than 400 legs in one.
+/// The maximum size of one event in bytes. Agents list at most 400 legs per event.
 const MAX_EVENT: usize = 1 << 20;
 
-/// Nothing for this long, and the connection is taken for dead: agents send a comment every 10 s.
+/// A connection that is idle for this long is considered dead. Agents send a comment every 10 s.
 const IDLE: Duration = Duration::from_secs(15);
 
-/// The head of the answer comes at once, or the next agent is asked.
+/// The timeout for the response headers, after which the next agent is tried.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// Past events that an agent tells first where nothing is known of it.
+/// The number of past events that an agent replays if the client sends no last event ID.
 const REPLAYED: usize = 64;
 
-/// One event as it came.
+/// One server-sent event, with its data not yet parsed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SseEvent {
     pub name: String,
@@ -28,7 +28,7 @@ pub(crate) struct SseEvent {
     pub data: String,
 }
 
-/// Bytes in, events out. Lines end in LF or CR LF; a lone CR, which the standard also allows, is not taken for an end.
+/// An incremental parser. Lines must end in LF or CR LF. A lone CR, which the standard also allows, is not supported.
 #[derive(Debug, Default)]
 pub(crate) struct SseParser {
     line: Vec<u8>,
@@ -40,8 +40,11 @@ pub(crate) struct SseParser {
 pub(crate) struct TooLarge;
 
 impl SseParser {
+    /// Consumes bytes and returns the events that they complete.
+    ///
     /// # Errors
-    /// [`TooLarge`]: the connection must be closed, since what follows cannot be told apart.
+    /// [`TooLarge`] if an event exceeds the limit. The connection must then be closed, because event boundaries are
+    /// lost.
     pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<Vec<SseEvent>, TooLarge> {
         let mut found = Vec::new();
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
@@ -83,25 +86,25 @@ impl SseParser {
 pub(crate) enum SseError {
     #[error(transparent)]
     Http(#[from] reqwest::Error),
-    #[error("it answered {0}")]
+    #[error("the agent responded with {0}")]
     Status(reqwest::StatusCode),
     #[error(transparent)]
     TooLarge(#[from] TooLarge),
-    #[error("it closed the connection")]
+    #[error("the agent closed the connection")]
     Closed,
-    #[error("it sent nothing for {0:?}")]
+    #[error("the agent sent nothing for {0:?}")]
     Silent(Duration),
 }
 
-/// Asks an agent for its events, of which only those that `workers` need come; all, where none are named, and from agents of a
-/// release before. `last` is the last id that came from it, so that it can repeat what was missed.
+/// Opens an agent's event stream, filtered for `workers`. With `None`, or with an older agent, all events are sent.
+/// `last` is the last event ID received from this agent, so that it can replay missed events.
 pub(crate) async fn open(
     http: &reqwest::Client,
     agent: &Url,
     workers: Option<&BTreeSet<WorkerId>>,
     last: Option<&str>,
 ) -> Result<reqwest::Response, SseError> {
-    // No name holds a character that would need an escape.
+    // Worker IDs contain no characters that need escaping.
     let names = workers
         .map_or_else(|| "*".to_owned(), |workers| workers.iter().map(WorkerId::as_str).collect::<Vec<_>>().join(","));
     let url = crate::agent::url(agent, &format!("events?replay={REPLAYED}&workers={names}"));
@@ -113,7 +116,7 @@ pub(crate) async fn open(
     if answer.status().is_success() { Ok(answer) } else { Err(SseError::Status(answer.status())) }
 }
 
-/// Passes events on until the connection fails, and keeps the id of the last one.
+/// Forwards events until the connection fails, and stores the ID of the last event in `last`.
 pub(crate) async fn read(
     answer: reqwest::Response,
     last: &mut Option<String>,
@@ -127,9 +130,9 @@ pub(crate) async fn read(
             let id = event.id;
             match serde_json::from_str(&event.data) {
                 Ok(event) => events.send(event).await.map_err(|_| SseError::Closed)?,
-                Err(error) => tracing::debug!(name = event.name, %error, "an event that this version does not know"),
+                Err(error) => tracing::debug!(name = event.name, %error, "ignoring an event that this version does not know"),
             }
-            // Not before: whoever stops here is told it again.
+            // Update the ID only after sending, so that an event is replayed if this future is cancelled.
             if id.is_some() {
                 *last = id;
             }
@@ -160,7 +163,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn how_the_bytes_are_cut_does_not_matter(cuts in prop::collection::vec(0..TEXT.len(), 0..12)) {
+        fn chunk_boundaries_do_not_matter(cuts in prop::collection::vec(0..TEXT.len(), 0..12)) {
             let mut cuts = cuts;
             cuts.extend([0, TEXT.len()]);
             cuts.sort_unstable();

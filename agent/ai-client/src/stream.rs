@@ -1,4 +1,5 @@
-//! The application's handle.
+//! The [`Stream`] handle that applications use, with its errors and status. Opening a stream starts the session, uplink
+//! and checkpoint tasks.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -20,63 +21,63 @@ use crate::session::{Outlets, Session};
 use crate::uplink::Figures;
 use crate::{access, agent, sharing, spawn, uplink};
 
-/// Reports that wait for the uplink.
+/// The capacity of the report queue to the uplink.
 const QUEUE: usize = 64;
 
-/// How long [`Stream::close`] waits for the last reports after the legs are closed.
+/// How long [`Stream::close`] waits for the final checkpoint, and again for the final reports.
 const LAST_REPORTS: Duration = Duration::from_secs(2);
 
-/// Why a stream could not be opened, or is over. After an error [`Stream::next`] gives `None`.
+/// The reason why a stream could not be opened or has ended. After an error, [`Stream::next`] returns `None`.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Nothing was started.
+    /// The configuration is invalid. No tasks were started.
     #[error("the stream's configuration is not valid:\n{0}")]
     Config(String),
-    /// Nothing was started.
-    #[error("the HTTP client cannot be set up")]
+    /// The HTTP client could not be created. No tasks were started.
+    #[error("cannot create the HTTP client")]
     Http(#[source] reqwest::Error),
     #[error("{}", not_opened(*after, why))]
     NotOpened { after: Duration, why: String },
-    #[error("the stream has been away for {after:.1?}, longer than `give_up_after`. Last: {why}")]
+    #[error("the stream has been unavailable for {after:.1?}, longer than `give_up_after`. Last error: {why}")]
     Gone { after: Duration, why: String },
-    /// The camera's settings were changed: decoders must be set up anew.
-    #[error("the camera has other tracks now, so open the stream again ({0})")]
+    /// The camera's tracks or codecs changed. Recreate your decoders and open the stream again.
+    #[error("the camera's tracks have changed, so open the stream again ({0})")]
     TracksChanged(String),
-    /// At the opening: nothing is left running. Later: the stream is over.
+    /// The checkpoint cannot be used, or another instance has taken it over. The stream did not open or has ended.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
-    #[error("the stream's task has ended unexpectedly; this is a defect")]
+    #[error("the stream's task ended unexpectedly; this is a bug")]
     Task,
 }
 
 fn not_opened(after: Duration, why: &str) -> String {
     if why.ends_with("(401)") {
-        return format!("the stream cannot be opened: {why}; check user and password, and what they may read");
+        return format!("the stream cannot be opened: {why}; check the user and password, and that they may read this stream");
     }
     format!(
-        "the stream did not open in {after:.1?}; check that the camera publishes and the stable URL is right. \
-         Last: {why}"
+        "the stream did not open in {after:.1?}; check that the camera is publishing and the stable URL is \
+         correct. Last error: {why}"
     )
 }
 
-/// What a stream is doing.
+/// A snapshot of a stream's state and counters.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Status {
     pub state: State,
-    /// The leg that delivers; `None` while none does.
+    /// The leg that is delivering frames, or `None` if there is none.
     pub leg: Option<LegId>,
-    /// Legs that deliver: with `redundancy = 2` two, as a rule.
+    /// The number of legs that are delivering frames. Normally 2 with `redundancy = 2`.
     pub legs: usize,
     pub counters: StitchCounters,
     /// `Some` while frames come from a recording.
     pub replay: Option<ReplayStatus>,
-    /// Longest pause between two frames in the last handover, be it ordered or because a leg was lost, less the frame
-    /// interval; `None` before the first.
+    /// The longest pause between two frames in the last handover, minus the frame interval. This covers both planned
+    /// moves and lost legs. `None` before the first handover.
     pub last_pause: Option<Duration>,
 }
 
 impl Status {
-    /// Of a stream from which nothing has come yet.
+    /// Returns the status of a stream that has not delivered anything yet.
     #[must_use]
     pub fn opening() -> Self {
         let counters = StitchCounters::default();
@@ -84,17 +85,18 @@ impl Status {
     }
 }
 
-/// How a worker catches up from a recording.
+/// The progress of a worker that is catching up from a recording.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct ReplayStatus {
-    /// How far the last frame handed over lies behind the camera, in steps of 100 ms.
+    /// How far the last delivered frame is behind the camera, in steps of 100 ms.
     pub backlog: Duration,
-    /// Seconds of recording handed over in a second, since it began; `None` in its first fifth of a second. Above 1 it
-    /// catches up.
+    /// The average seconds of recording delivered per second. The worker is catching up if this is above 1. `None` for
+    /// the first 200 ms.
     pub rate: Option<f64>,
 }
 
-/// Frames of one camera. Dropping it closes the connections; [`Stream::close`] also waits until that is done.
+/// The frames of one camera. Dropping the stream closes its connections. [`Stream::close`] also waits for that to
+/// finish.
 #[derive(Debug)]
 pub struct Stream {
     items: Items,
@@ -106,34 +108,35 @@ pub struct Stream {
     uplink: JoinHandle<()>,
     start: Start,
     checkpoints: Option<Writing>,
-    /// Of the worker and of the stream.
+    /// The worker name and the stream name.
     names: (String, String),
 }
 
-/// Checkpoints as they are written.
+/// The handle to the task that writes checkpoints.
 #[derive(Debug)]
 struct Writing {
-    /// Only the application itself says what is finished with.
+    /// True if only the application marks frames as processed.
     explicit: bool,
-    /// The frame given last.
+    /// The ledger entry of the most recently returned frame.
     given: Option<LedgerEntry>,
-    /// When it is dropped, the last checkpoint is written.
+    /// Dropping this makes the task write its final checkpoint.
     stop: watch::Sender<()>,
     task: JoinHandle<()>,
 }
 
 impl Stream {
-    /// Connects through the stable URL, and tries again until a packet has come or `open_timeout` has passed.
+    /// Connects through the stable URL, retrying until the first packet arrives or `open_timeout` expires.
     ///
     /// # Errors
-    /// [`Error::Config`] with every fault at once, [`Error::NotOpened`] with what was tried last. Nothing is left
-    /// running then.
+    /// [`Error::Config`] lists all configuration problems, and [`Error::NotOpened`] describes the last attempts. No
+    /// tasks are left running after an error.
     pub async fn open(config: StreamConfig) -> Result<Self, Error> {
         let span = tracing::info_span!("worker", stream = config.stream);
         Self::connect(config, false).instrument(span).await
     }
 
-    /// The same, but only until a server plays: its first packet may be a keyframe that is ten seconds away.
+    /// Like [`Stream::open`], but returns as soon as a server plays. The first packet may be a keyframe that is ten
+    /// seconds away.
     #[doc(hidden)]
     pub async fn open_without_packets(config: StreamConfig) -> Result<Self, Error> {
         let span = tracing::info_span!("worker", stream = config.stream);
@@ -145,7 +148,7 @@ impl Stream {
         if let Some(follow) = &mut settings.given.follow {
             let known = follow.owner.wait_for(Option::is_some);
             if !matches!(tokio::time::timeout(settings.given.open_timeout, known).await, Ok(Ok(_))) {
-                let why = "nobody is known to own it".to_owned();
+                let why = "the stream has no known owner".to_owned();
                 return Err(Error::NotOpened { after: settings.given.open_timeout, why });
             }
         }
@@ -164,7 +167,7 @@ impl Stream {
         let (stop, stopped) = oneshot::channel();
         let (to_status, status) = watch::channel(Status::opening());
         let (to_lag, lag) = watch::channel(Lag::default());
-        // The notices end when the session, which receives them, does; the uplink when it has no sender any more.
+        // The subscription ends when the session drops its receiver. The uplink ends when the session drops its sender.
         let figures = Figures { status: status.clone(), lag: lag.clone() };
         let events = sharing::join(&settings, &http, figures);
         let uplink = spawn(uplink::run(settings.clone(), http.clone(), reports));
@@ -187,22 +190,23 @@ impl Stream {
         Ok(Self { items, tracks, status, lag, stop: Some(stop), session, uplink, start, checkpoints, names })
     }
 
-    /// The next frame or gap; `None` after an error. Cancel-safe.
+    /// Returns the next frame or gap, or `None` after an error. Cancel-safe.
     ///
-    /// An application that is behind by [`StreamConfig::buffer`] frames makes reading pause, unless it asks for the
-    /// [`StreamConfig::latest`].
+    /// If the application falls behind by [`StreamConfig::buffer`] frames, reading pauses, unless
+    /// [`StreamConfig::latest`] is set.
     ///
     /// # Errors
-    /// [`Error::Gone`] and [`Error::TracksChanged`]; the stream is over then.
+    /// [`Error::Gone`], [`Error::TracksChanged`] or [`Error::Checkpoint`]. Any error ends the stream.
     pub async fn next(&mut self) -> Option<Result<Item, Error>> {
         std::future::poll_fn(|context| self.poll(context, false)).await
     }
 
-    /// The same for an application that decodes all that it gets, and looks at the newest picture alone. With
-    /// [`StreamConfig::latest`] it gets what came since the last keyframe, however old that is, and so need not wait for the next.
+    /// Like [`Stream::next`], for an application that decodes every frame but uses only the newest. With
+    /// [`StreamConfig::latest`], it returns the frames since the last keyframe (up to 20 s) instead of waiting for the
+    /// next keyframe.
     ///
     /// # Errors
-    /// As [`Stream::next`].
+    /// See [`Stream::next`].
     pub async fn next_to_decode(&mut self) -> Option<Result<Item, Error>> {
         std::future::poll_fn(|context| self.poll(context, true)).await
     }
@@ -216,26 +220,26 @@ impl Stream {
         next
     }
 
-    /// Whether the next item is here already; with [`StreamConfig::latest`] never.
+    /// Returns whether an item is already queued. Always false with [`StreamConfig::latest`].
     #[doc(hidden)]
     #[must_use]
     pub fn has_more(&self) -> bool {
         matches!(&self.items, Items::Every(items) if !items.is_empty())
     }
 
-    /// Where the stream began. Without checkpoints always [`Start::Live`].
+    /// Returns the position at which the stream started. Without checkpoints, this is always [`Start::Live`].
     #[must_use]
     pub const fn start(&self) -> &Start {
         &self.start
     }
 
-    /// Names of the worker and of the stream.
+    /// Returns the worker name and the stream name.
     #[must_use]
     pub fn names(&self) -> (&str, &str) {
         (&self.names.0, &self.names.1)
     }
 
-    /// Who asks for the next item has finished with the one before, unless it says so itself.
+    /// Marks the previously returned frame as processed, unless checkpoints are explicit.
     fn finish_given(&mut self) {
         if let Some(entry) = self.checkpoints.as_mut().filter(|writing| !writing.explicit).and_then(|w| w.given.take())
         {
@@ -249,19 +253,19 @@ impl Stream {
         }
     }
 
-    /// The tracks, in the order that [`crate::Frame::track`] counts. They stay the same over all moves.
+    /// Returns the tracks, indexed by [`crate::Frame::track`]. They stay the same across moves.
     #[must_use]
     pub fn tracks(&self) -> &[Track] {
         &self.tracks
     }
 
-    /// Totals since the start.
+    /// Returns the totals since the stream was opened.
     #[must_use]
     pub fn counters(&self) -> StitchCounters {
         self.status.borrow().counters
     }
 
-    /// The leg that delivers; `None` while none does.
+    /// Returns the leg that is delivering frames, or `None` if there is none.
     #[must_use]
     pub fn leg(&self) -> Option<LegId> {
         self.status.borrow().leg.clone()
@@ -272,26 +276,26 @@ impl Stream {
         self.status.borrow().state
     }
 
-    /// How far the application is behind, and what was left out for it.
+    /// Returns how far the application is behind and how many frames were skipped.
     #[must_use]
     pub fn lag(&self) -> Lag {
         *self.lag.borrow()
     }
 
-    /// Follows [`Stream::lag`], also from another task.
+    /// Returns a receiver for changes to [`Stream::lag`], which another task can use.
     #[must_use]
     pub fn watch_lag(&self) -> watch::Receiver<Lag> {
         self.lag.clone()
     }
 
-    /// Follows state, leg and counters, also from another task.
+    /// Returns a receiver for changes to the stream's [`Status`], which another task can use.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Status> {
         self.status.clone()
     }
 
-    /// Closes the connections (with TEARDOWN) and sends the last reports; a few seconds at most. Frames that were not
-    /// fetched are dropped.
+    /// Closes the connections with TEARDOWN, sends the final reports and returns the counters. This takes at most a few
+    /// seconds. Unread frames are dropped.
     pub async fn close(mut self) -> StitchCounters {
         drop(self.stop.take());
         self.items.close();

@@ -1,4 +1,4 @@
-//! RTSP over TLS (`rtsps://`). retina speaks TCP only, so a leg reads through a [`tunnel`].
+//! RTSP over TLS (`rtsps://`). retina supports only plain TCP, so a leg connects through a local [`tunnel`].
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,39 +16,39 @@ use tokio_rustls::client::TlsStream;
 
 use crate::tunnel;
 
-/// A server that speaks RTSP without TLS may wait for the rest of what it takes for a request, for ever.
+/// The TLS handshake timeout. A plain RTSP server may mistake the handshake for an incomplete request and wait forever.
 const HANDSHAKE: Duration = Duration::from_secs(5);
 
-/// Which servers are trusted behind `rtsps://`.
+/// The server certificates to trust for `rtsps://`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Trust {
-    /// Those with a certificate of an authority that this machine trusts, for the host of the stable URL.
+    /// Trust certificates issued by the system's certificate authorities for the host of the stable URL.
     #[default]
     Machine,
-    /// Those with a certificate of one of the authorities in this PEM file, for the host of the stable URL. A
-    /// self-signed certificate is its own authority if it is marked `CA:FALSE`. Read again for each connection.
+    /// Trust certificates issued by the authorities in this PEM file for the host of the stable URL. A self-signed
+    /// server certificate also works if it is marked `CA:FALSE`. The file is read for each connection.
     Authorities(PathBuf),
-    /// Those with this very certificate, whatever names it has: the SHA-256 of it in hexadecimal, with or without
-    /// colons, as `openssl x509 -fingerprint -sha256` prints it.
+    /// Trust only the certificate with this SHA-256 fingerprint, regardless of its names. Use hexadecimal with or
+    /// without colons, as printed by `openssl x509 -fingerprint -sha256`.
     Certificate(String),
 }
 
-/// How servers are reached through TLS.
+/// The TLS client settings for connecting to RTSP servers.
 #[derive(Clone)]
-#[expect(missing_debug_implementations, reason = "its connector has none")]
+#[expect(missing_debug_implementations, reason = "TlsConnector does not implement Debug")]
 pub struct Tls {
     connector: TlsConnector,
-    /// Where the authorities are that this trusts, if it has them from a file.
+    /// The file that the trusted CA certificates came from, if any.
     authorities: Option<PathBuf>,
-    /// Whom every server's certificate must name: nodes are reached by their addresses, and are all the same service.
+    /// The name that every server certificate must have. Nodes are reached by address but share the stable URL's name.
     name: ServerName<'static>,
 }
 
 impl Tls {
-    /// For a stable URL with this host.
+    /// Creates the settings for a stable URL with the given host.
     ///
     /// # Errors
-    /// What is wrong with the trust, in words.
+    /// Returns a message if `trust` or `host` is invalid.
     pub fn new(trust: &Trust, host: &str) -> Result<Self, String> {
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
@@ -69,51 +69,55 @@ impl Tls {
         Ok(Self { connector: TlsConnector::from(Arc::new(config)), authorities, name: name(host)? })
     }
 
-    /// The same trust, in a server of this host.
+    /// Returns the same trust settings for a different host.
     ///
     /// # Errors
-    /// When no certificate can name it.
+    /// Fails if `host` is not a valid server name.
     #[doc(hidden)]
     pub fn for_host(&self, host: &str) -> Result<Self, String> {
         Ok(Self { name: name(host)?, ..self.clone() })
     }
 
-    /// For a server of this very machine, at an address of its own: whatever certificate it shows is taken.
+    /// Creates settings that accept any certificate. Use this only for a server on this machine, at a local address.
     ///
     /// # Errors
-    /// Never, with the provider that is built in.
+    /// Never fails with the built-in crypto provider.
     #[doc(hidden)]
     pub fn of_this_machine() -> Result<Self, String> {
         let config = trusting(Trusted::Anybody);
         Ok(Self { connector: TlsConnector::from(Arc::new(config)), authorities: None, name: name("localhost")? })
     }
 
+    /// The former name of [`Self::tunnel`].
+    ///
     /// # Errors
-    /// As [`Self::tunnel`].
-    #[deprecated = "it is called `tunnel`"]
+    /// See [`Self::tunnel`].
+    #[deprecated = "use `tunnel` instead"]
     pub async fn door(&self, host: &str, port: u16) -> std::io::Result<SocketAddr> {
         self.tunnel(host, port).await
     }
 
-    /// Connects to a server and opens a tunnel to it: a port of this machine that takes one connection.
+    /// Connects to a server and returns a local address that tunnels one connection to it.
     ///
     /// # Errors
-    /// When it cannot be reached, or is not trusted.
+    /// Fails if the server is unreachable or not trusted.
     pub async fn tunnel(&self, host: &str, port: u16) -> std::io::Result<SocketAddr> {
         let server = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
         server.set_nodelay(true)?;
         tunnel::open(self.wrap(server).await?).await
     }
 
+    /// Performs the TLS handshake on a connection.
+    ///
     /// # Errors
-    /// When the server does not speak TLS, or is not trusted.
+    /// Fails if the server does not use TLS or is not trusted.
     pub async fn wrap(&self, server: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
-        // Authorities are renewed while a worker runs. Those in a file that is just being written are read the next time.
+        // Reload the CA file so that it can be rotated. If it is unreadable, use the certificates loaded at startup.
         let anew = |file: &PathBuf| Self::new(&Trust::Authorities(file.clone()), "localhost").ok();
         let connector =
             self.authorities.as_ref().and_then(anew).map_or_else(|| self.connector.clone(), |tls| tls.connector);
         let handshake = tokio::time::timeout(HANDSHAKE, connector.connect(self.name.clone(), server));
-        let no_tls = |_| std::io::Error::other("the server does not answer in TLS");
+        let no_tls = |_| std::io::Error::other("the server did not respond to the TLS handshake");
         handshake.await.map_err(no_tls)?
     }
 }
@@ -129,7 +133,7 @@ fn authorities(file: &std::path::Path) -> Result<RootCertStore, String> {
         let certificate = certificate.map_err(|error| error.to_string())?;
         roots.add(certificate).map_err(|error| error.to_string())?;
     }
-    if roots.is_empty() { Err("no certificate in it".to_owned()) } else { Ok(roots) }
+    if roots.is_empty() { Err("the file contains no certificate".to_owned()) } else { Ok(roots) }
 }
 
 fn sha256(hexadecimal: &str) -> Result<String, String> {

@@ -1,6 +1,6 @@
-//! Tunnels: a port on the loopback that takes one connection of retina's and carries it to a server that retina cannot read by
-//! itself, since it speaks TLS, or describes its stream in other characters than UTF-8. What passes a tunnel can be seen by who
-//! administers this machine, and by nobody on the network.
+//! A loopback port that forwards one connection from retina to a server that retina cannot read directly. The server
+//! may use TLS or send an SDP that is not UTF-8. Tunnel traffic is visible to this machine's administrator but not on
+//! the network.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -8,13 +8,13 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-/// One that nobody has come through by then closes.
+/// A tunnel closes if no client connects within this time.
 const OPEN: Duration = Duration::from_secs(10);
 
-/// Opens a tunnel to a server.
+/// Opens a tunnel to `server` and returns its local address.
 ///
 /// # Errors
-/// When there is no port.
+/// Fails if no loopback port can be bound.
 pub async fn open(server: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> std::io::Result<SocketAddr> {
     let tunnel = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let address = tunnel.local_addr()?;
@@ -22,7 +22,7 @@ pub async fn open(server: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) 
         let Ok(Ok((client, _))) = tokio::time::timeout(OPEN, tunnel.accept()).await else { return };
         drop(tunnel);
         let _ = client.set_nodelay(true);
-        // Either side's end, or failure, is the end of both.
+        // If either side closes or fails, both are closed.
         let _ = carry(client, server).await;
     });
     Ok(address)
@@ -32,7 +32,7 @@ async fn carry(mut client: TcpStream, server: impl AsyncRead + AsyncWrite + Unpi
     let (mut from_client, mut to_client) = client.split();
     let (mut from_server, mut to_server) = tokio::io::split(server);
     let (mut asked, mut answered) = (vec![0; 4 << 10], vec![0; 16 << 10]);
-    // Up to the first SETUP only text passes.
+    // Until the first SETUP, the connection carries only text.
     loop {
         tokio::select! {
             read = from_client.read(&mut asked) => {
@@ -47,7 +47,8 @@ async fn carry(mut client: TcpStream, server: impl AsyncRead + AsyncWrite + Unpi
                 if answer.is_empty() {
                     return Ok(());
                 }
-                // Its length stays. Nothing that a stream needs is written so.
+                // Replace bytes one for one, so that Content-Length stays correct. Nothing that playback needs is
+                // non-ASCII.
                 answer.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
                 to_client.write_all(answer).await?;
             }

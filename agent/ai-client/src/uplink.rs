@@ -1,4 +1,4 @@
-//! What the worker tells the fleet: reports about handovers, and how its streams fare. Through Redis, else through an agent.
+//! Sends handover reports and stream status records to the fleet. It uses Redis if possible, and otherwise an agent.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,24 +12,24 @@ use crate::config::CheckedConfig;
 use crate::metrics::backlog;
 use crate::{Lag, Status, agent};
 
-/// Reports that wait while neither Redis nor an agent can be reached; the oldest are dropped.
+/// The maximum number of reports queued while Redis and all agents are unreachable. The oldest are dropped first.
 const QUEUE: usize = 64;
 
-/// The fleet keeps about this many reports.
+/// The approximate maximum length of the report stream in Redis.
 const REPORTS_KEPT: usize = 10_000;
 
 const RECORD_EVERY: Duration = Duration::from_secs(3);
 
-/// Records told at once: 750 bytes each at most, and agents take 64 KiB.
+/// The number of records per request. A record is at most 750 bytes, and agents accept 64 KiB.
 const RECORDS_AT_ONCE: usize = 64;
 
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// First wait after a failure, doubled up to the longest.
+/// The initial retry delay. It doubles after each failure, up to `MAX_RETRY`.
 const RETRY: Duration = Duration::from_millis(300);
 const LONGEST_RETRY: Duration = Duration::from_secs(3);
 
-/// Of one stream. Runs until the reports' sender is gone and what was queued has been sent once.
+/// Sends one stream's reports. When the sender is dropped, it tries each queued report once more and returns.
 pub(crate) async fn run(settings: CheckedConfig, http: reqwest::Client, mut reports: mpsc::Receiver<WorkerReport>) {
     let mut uplink = Uplink::new(settings, http);
     let mut queue: VecDeque<WorkerReport> = VecDeque::new();
@@ -59,14 +59,14 @@ pub(crate) async fn run(settings: CheckedConfig, http: reqwest::Client, mut repo
         }
         while queue.len() > QUEUE {
             tracing::warn!(
-                "a report is dropped: neither Redis nor an agent can be reached from here; check their URLs"
+                "dropping a report: neither Redis nor an agent is reachable; check their URLs"
             );
             queue.pop_front();
         }
     }
 }
 
-/// Of all streams of a process, until it is dropped.
+/// Periodically sends the status records of all streams that share a feed. Runs until it is dropped.
 pub(crate) async fn tell_records(
     settings: CheckedConfig,
     http: reqwest::Client,
@@ -77,7 +77,7 @@ pub(crate) async fn tell_records(
     due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         due.tick().await;
-        // Looked at anew each time: a stream that was closed meanwhile has taken its record back.
+        // Fetch the records again for each batch, so that a stream closed meanwhile does not get its record back.
         for nth in 0.. {
             let Some(some) = records().chunks(RECORDS_AT_ONCE).nth(nth).map(<[_]>::to_vec) else { break };
             if !uplink.records(&some).await {
@@ -87,7 +87,7 @@ pub(crate) async fn tell_records(
     }
 }
 
-/// Where it is seen how a stream fares.
+/// The channels from which a stream's status record is built.
 #[derive(Debug, Clone)]
 pub(crate) struct Figures {
     pub status: watch::Receiver<Status>,
@@ -112,7 +112,7 @@ impl Figures {
 struct Uplink {
     settings: CheckedConfig,
     http: reqwest::Client,
-    /// The one that answered last comes first.
+    /// The agents to try, starting with the one that responded last.
     agents: VecDeque<Url>,
 }
 
@@ -122,7 +122,7 @@ impl Uplink {
         Self { settings, http, agents }
     }
 
-    /// True when it arrived somewhere, or never can.
+    /// Sends a report. Returns true if it was delivered or retrying is pointless.
     async fn report(&mut self, report: &WorkerReport) -> bool {
         let mut entry = redis::cmd("XADD");
         entry.arg(self.settings.keys.worker_reports()).arg("MAXLEN").arg("~").arg(REPORTS_KEPT);
@@ -133,24 +133,24 @@ impl Uplink {
         let mut is_refused = false;
         let failed = |error: reqwest::Error| {
             if error.status().is_some_and(|status| status.is_client_error()) {
-                tracing::warn!(%error, "an agent refuses this worker's reports; check `worker_token`");
+                tracing::warn!(%error, "an agent rejected this worker's reports; check `worker_token`");
                 is_refused = true;
             } else {
-                tracing::debug!(%error, "an agent took no report");
+                tracing::debug!(%error, "cannot send a report to an agent");
             }
         };
         let is_taken = self.by_agents("worker-reports", &json(report), failed).await;
-        // The others have the same tokens.
+        // All agents share the same tokens, so a rejection is final.
         is_taken || ((is_kept || self.settings.redis.is_none()) && (is_refused || self.agents.is_empty()))
     }
 
-    /// One that has checkpoints alone knows no nodes.
+    /// Returns whether the agents use this Redis. A Redis that is used only for checkpoints has no nodes registered.
     async fn agents_read_there(&self) -> bool {
         let Some(redis) = &self.settings.redis else { return false };
         self.agents.is_empty() || redis.exists(self.settings.keys.nodes()).await.unwrap_or(true)
     }
 
-    /// True when somebody has them.
+    /// Sends status records. Returns true if Redis or an agent accepted them.
     async fn records(&mut self, records: &[WorkerRecord]) -> bool {
         let mut fields = redis::cmd("HSET");
         fields.arg(self.settings.keys.workers());
@@ -162,18 +162,18 @@ impl Uplink {
             return true;
         }
         let told = json(&ToldRecords { records: records.to_vec(), balancer: None });
-        // One of a release before has no such address.
-        let failed = |error: reqwest::Error| tracing::debug!(%error, "an agent took no record");
+        // Older agents do not have this endpoint.
+        let failed = |error: reqwest::Error| tracing::debug!(%error, "cannot send records to an agent");
         self.by_agents("worker-records", &told, failed).await || is_kept
     }
 
     async fn by_redis(&self, command: &redis::Cmd) -> bool {
         let Some(redis) = &self.settings.redis else { return false };
         let taken = redis.ask::<redis::Value>(command).await;
-        taken.inspect_err(|why| tracing::debug!(why, "Redis does not take what this worker tells")).is_ok()
+        taken.inspect_err(|why| tracing::debug!(why, "cannot write to Redis")).is_ok()
     }
 
-    /// Tells one agent after the other, until one takes it. `failed` hears of each that does not.
+    /// Posts to each agent in turn until one accepts. `failed` is called for each failure.
     async fn by_agents(&mut self, what: &str, json: &str, mut failed: impl FnMut(reqwest::Error)) -> bool {
         for _ in 0..self.agents.len() {
             let request = self.http.post(agent::url(&self.agents[0], what)).timeout(ANSWER);
@@ -190,14 +190,14 @@ impl Uplink {
         false
     }
 
-    /// The record goes with the stream. An agent forgets it by itself.
+    /// Deletes the stream's record from Redis. Agents expire their copies automatically.
     async fn leave(&self) {
         let field = worker_field(&self.settings.worker, &self.settings.stream);
         self.by_redis(redis::cmd("HDEL").arg(self.settings.keys.workers()).arg(field)).await;
     }
 }
 
-/// Of names and numbers, which can always be written so.
+/// Serializes a value to JSON. This cannot fail for reports and records.
 fn json(told: &impl serde::Serialize) -> String {
     serde_json::to_string(told).unwrap_or_default()
 }

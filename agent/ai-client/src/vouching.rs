@@ -1,7 +1,7 @@
-//! Which nodes an order may send a worker to, which offers them its password.
+//! Verifies the targets of move commands, because a worker sends its credentials to whichever node it moves to.
 //!
-//! Whoever writes Redis can order anything. So of the nodes that an order from there names only those count that an agent knows as
-//! members of the fleet. What an agent itself orders needs nobody else's word.
+//! Any client with write access to Redis can forge a command. For commands from Redis, the worker therefore accepts
+//! only nodes that an agent lists as fleet members. Commands that come directly from an agent need no verification.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
@@ -13,29 +13,29 @@ use url::Url;
 use crate::agent::get;
 use crate::config::{CheckedConfig, Via};
 
-/// Agents that may fail to answer one after another.
+/// The maximum number of agents queried per lookup.
 const ASKED: usize = 3;
 
-/// For each answer. A drain waits meanwhile.
+/// The timeout per agent. It is short because a drain is waiting.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// After this an address may be another machine's.
+/// How long the member list is cached. Later, an address may belong to another machine.
 const GOOD_FOR: Duration = Duration::from_secs(60);
 
-/// A node that nobody knew may just have been launched: it is asked for again, but no sooner than this.
+/// The minimum interval between lookups for an unknown node, which may have just been launched.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Agents of which none answers hold up no order for so long.
+/// If no agent responded, lookups are skipped for this long so that they do not delay every command.
 const SILENT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Vouching {
     http: reqwest::Client,
-    /// The one that answered last comes first.
+    /// The agents to query, starting with the one that responded last.
     agents: VecDeque<Url>,
     /// `host:port` of the members' RTSP servers.
     members: HashSet<String>,
     asked: Option<Instant>,
-    /// None of them answered when they were asked last.
+    /// True if no agent responded to the last lookup.
     are_silent: bool,
 }
 
@@ -48,23 +48,24 @@ impl Vouching {
         Self { http: http.clone(), agents, members: HashSet::new(), asked: None, are_silent: false }
     }
 
-    /// Leaves no candidates but those that an agent vouches for.
+    /// Removes the candidates that no agent lists as members.
     pub(crate) async fn check(&mut self, legs: &mut [LegNotice]) {
         self.look(legs).await;
-        let why = if self.members.is_empty() { "no agent answers" } else { "no agent knows it" };
+        let why = if self.members.is_empty() { "no agent responds" } else { "no agent knows the node" };
         for leg in legs {
             leg.candidates.retain(|candidate| {
                 let is_member = self.members.contains(&candidate.rtsp);
                 if !is_member && !self.agents.is_empty() {
                     let (node, rtsp) = (&candidate.node, &candidate.rtsp);
-                    tracing::warn!(%node, rtsp, why, "Redis names a node that nobody vouches for; this worker does not go there");
+                    tracing::warn!(%node, rtsp, why, "ignoring a node from Redis that no agent confirms as a member");
                 }
                 is_member
             });
         }
     }
 
-    /// Asks agents who the members are, unless that is known. Best called with a notice, some time before the order.
+    /// Refreshes the member list if necessary. Calling this when a notice arrives avoids a delay when the command
+    /// follows.
     pub(crate) async fn look(&mut self, legs: &[LegNotice]) {
         let are_in = |members: &HashSet<String>| {
             legs.iter().flat_map(|leg| &leg.candidates).all(|candidate| members.contains(&candidate.rtsp))
@@ -83,7 +84,7 @@ impl Vouching {
             if let Ok(Ok(fleet)) = tokio::time::timeout(ANSWER, asked).await {
                 let rtsp = |member: MemberView| member.facts.map(|facts| facts.rtsp);
                 members.extend(fleet.members.into_iter().filter_map(rtsp));
-                // One that was just started, or is cut off, knows few.
+                // An agent that has just started or is isolated knows few members, so try the next agent.
                 if !members.is_empty() && are_in(&members) {
                     break;
                 }
@@ -97,18 +98,18 @@ impl Vouching {
     }
 }
 
-/// What this worker is not told without `agents`.
+/// Returns a warning about what this worker cannot do because `agents` is not set.
 fn lack(settings: &CheckedConfig) -> Option<&'static str> {
     match &settings.redis {
         _ if !settings.agents.is_empty() || settings.given.follow.is_some() => None,
         None => Some(
-            "neither `agents` nor `redis` is given, so nobody tells this worker of drains: each waits for it until its deadline, and \
-             then cuts it off",
+            "neither `agents` nor `redis` is set, so this worker receives no drain notices: each drain will \
+             wait for it until the deadline and then disconnect it",
         ),
         Some(_) if settings.given.via == Via::StableUrl => None,
         Some(_) => Some(
-            "no `agents` are given, and nobody else vouches for the nodes that Redis names: when a node drains, this worker moves \
-             through the stable URL, and loses frames when a pulled camera changes its node",
+            "`agents` is not set, so nodes named in Redis cannot be verified: this worker will move through \
+             the stable URL during drains, and will lose frames when a pulled camera changes node",
         ),
     }
 }
@@ -126,7 +127,7 @@ mod tests {
 
     type Members = Arc<Mutex<Vec<&'static str>>>;
 
-    /// An agent that knows these, and how often it was asked.
+    /// Starts a mock agent that lists `members`. Returns its URL and a request counter.
     async fn an_agent(members: Members) -> (String, Arc<Mutex<u32>>) {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let asked = Arc::<Mutex<u32>>::default();
@@ -175,17 +176,17 @@ mod tests {
         let members = Members::new(Mutex::new(vec!["d1", "d2"]));
         let (agent, asked) = an_agent(Arc::clone(&members)).await;
         let asked = || *asked.lock().expect("not poisoned");
-        // The first of them is not there.
+        // The first agent is unreachable.
         let mut vouching = vouching(vec!["http://127.0.0.1:1".to_owned(), agent]);
         vouching.look(&order(&["d2"])).await;
-        assert_eq!(asked(), 1, "with the notice");
+        assert_eq!(asked(), 1, "the notice triggers a lookup");
         assert_eq!(left(&mut vouching, &["d2"]).await, ["d2"]);
-        assert_eq!(asked(), 1, "the order finds it known");
+        assert_eq!(asked(), 1, "the command uses the cached list");
         members.lock().expect("not poisoned").push("d3");
         vouching.asked = Some(Instant::now());
-        assert_eq!(left(&mut vouching, &["d2", "stranger", "d3"]).await, ["d2"], "not at every order");
+        assert_eq!(left(&mut vouching, &["d2", "unknown", "d3"]).await, ["d2"], "lookups are rate-limited");
         vouching.asked = Instant::now().checked_sub(AGAIN);
-        assert_eq!(left(&mut vouching, &["d2", "stranger", "d3"]).await, ["d2", "d3"]);
+        assert_eq!(left(&mut vouching, &["d2", "unknown", "d3"]).await, ["d2", "d3"]);
         assert_eq!(asked(), 2);
     }
 
@@ -196,8 +197,8 @@ mod tests {
             let (redis, agents) = (redis.map(str::to_owned), agents.iter().map(|&agent| agent.to_owned()).collect());
             lack(&CheckedConfig::try_from(StreamConfig { redis, agents, ..config }).expect("valid"))
         };
-        assert!(lacks(None, &[]).is_some_and(|lack| lack.contains("nobody tells this worker of drains")));
-        assert!(lacks(Some("redis://127.0.0.1:1"), &[]).is_some_and(|lack| lack.contains("vouches")));
+        assert!(lacks(None, &[]).is_some_and(|lack| lack.contains("receives no drain notices")));
+        assert!(lacks(Some("redis://127.0.0.1:1"), &[]).is_some_and(|lack| lack.contains("cannot be verified")));
         assert_eq!(lacks(None, &["http://127.0.0.1:1"]), None);
     }
 

@@ -1,30 +1,31 @@
-//! Wall time of frames, from RTCP sender reports (RFC 3550, section 6.4.1). Pure.
+//! Derives the capture times of frames from RTCP sender reports (RFC 3550, section 6.4.1). It does no I/O.
 //!
-//! A new leg's first report may come seconds after its first frame. Since the legs of one stream share one time line
-//! after the stitch, what an earlier leg reported holds until then.
+//! A new leg's first report can arrive seconds after its first frame. The stitch puts all legs on one timeline, so an
+//! earlier leg's report is used until then.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Seconds from 1900, where NTP begins, to 1970.
+/// The seconds from the NTP epoch (1900) to the Unix epoch (1970).
 const NTP_TO_UNIX: u64 = 2_208_988_800;
 
-/// One track: what legs reported, on the time line of the frames handed over.
+/// Maps one track's output timestamps to wall-clock time.
 #[derive(Debug)]
 pub(crate) struct WallClock<Leg> {
     clock_rate: u32,
-    /// RTP time and the wall time it was taken at.
+    /// An output timestamp and its capture time.
     known: Option<(i64, SystemTime)>,
-    /// The newest report of each leg that no frame has come after: the leg's own RTP time, and the wall time.
+    /// Each leg's newest report that has not been applied to a frame yet: the leg's own RTP timestamp and the
+    /// wall-clock time.
     reports: HashMap<Leg, (u32, SystemTime)>,
-    /// The last frame before anything is known: its leg, and both its times.
+    /// The last frame seen before any report: its leg, the leg's timestamp and the output timestamp.
     last: Option<(Leg, u32, i64)>,
     first: Arc<OnceLock<(i64, SystemTime)>>,
 }
 
-/// The wall time of a frame that came before the first report.
+/// Provides the capture time of a frame that arrived before the first report, once that report arrives.
 #[derive(Debug, Clone)]
 pub(crate) struct Later {
     clock_rate: u32,
@@ -38,7 +39,7 @@ impl Later {
     }
 }
 
-/// What the clock shows at an RTP time, where another's is known.
+/// Extrapolates the wall-clock time at `rtp_time` from a known pair of timestamp and wall-clock time.
 pub(crate) fn at((known, wall): (i64, SystemTime), rtp_time: i64, clock_rate: u32) -> Option<SystemTime> {
     let ticks = rtp_time - known;
     let away = Duration::from_secs_f64(ticks.unsigned_abs() as f64 / f64::from(clock_rate.max(1)));
@@ -50,7 +51,7 @@ impl<Leg: Eq + Hash> WallClock<Leg> {
         Self { clock_rate, known: None, reports: HashMap::new(), last: None, first: Arc::default() }
     }
 
-    /// A sender report: 64-bit NTP time and the leg's RTP time for it.
+    /// Records a sender report with its 64-bit NTP time and the leg's corresponding RTP timestamp.
     pub(crate) fn report(&mut self, leg: Leg, ntp: u64, rtp: u32) {
         let Some(wall) = from_ntp(ntp) else { return };
         if let Some((_, own, rtp_time)) = self.last.take_if(|(of, ..)| *of == leg) {
@@ -59,7 +60,7 @@ impl<Leg: Eq + Hash> WallClock<Leg> {
         self.reports.insert(leg, (rtp, wall));
     }
 
-    /// Wall time of a frame; `own` is the RTP time its leg gave it, `rtp_time` the one it is handed over with.
+    /// Returns a frame's capture time. `own` is the leg's timestamp, and `rtp_time` is the output timestamp.
     pub(crate) fn of_frame(&mut self, leg: Leg, own: u32, rtp_time: i64) -> Option<SystemTime> {
         if let Some((rtp, wall)) = self.reports.remove(&leg) {
             let known = (rtp_time + between(own, rtp), wall);
@@ -72,7 +73,7 @@ impl<Leg: Eq + Hash> WallClock<Leg> {
         at(self.known?, rtp_time, self.clock_rate)
     }
 
-    /// For a frame whose time is not known yet.
+    /// Returns a handle that resolves a frame's capture time once the first report arrives.
     pub(crate) fn later(&self, rtp_time: i64) -> Later {
         Later { clock_rate: self.clock_rate, rtp_time, first: Arc::clone(&self.first) }
     }
@@ -82,12 +83,12 @@ impl<Leg: Eq + Hash> WallClock<Leg> {
     }
 }
 
-/// From a frame to a report, which is near it: a wrap between the two must not count.
+/// Returns the signed distance in ticks from a frame to a nearby report, allowing for 32-bit wraparound.
 fn between(frame: u32, report: u32) -> i64 {
     i64::from(report.wrapping_sub(frame) as i32)
 }
 
-/// `None` for times before 1970, which a server without a clock sends.
+/// Converts an NTP time. Returns `None` for times before 1970, which a server without a clock sends.
 fn from_ntp(ntp: u64) -> Option<SystemTime> {
     let seconds = (ntp >> 32).checked_sub(NTP_TO_UNIX)?;
     let nanos = ((ntp & 0xffff_ffff) * 1_000_000_000) >> 32;
@@ -123,7 +124,7 @@ mod tests {
         assert_eq!(clock.of_frame("a", 45_500, 45_000), None);
         assert_eq!(frame.wall(), None);
         clock.report("b", ntp(7), 45_500);
-        assert_eq!(frame.wall(), None, "that leg's times are others");
+        assert_eq!(frame.wall(), None, "a report from another leg does not apply");
         clock.report("a", ntp(1000), 90_500);
         assert_eq!(seconds(frame.wall()), Some(999.0));
         assert_eq!(seconds(clock.of_frame("a", 180_500, 180_000)), Some(1001.0));
@@ -135,7 +136,7 @@ mod tests {
         clock.report("a", ntp(1000), 500);
         assert_eq!(seconds(clock.of_frame("a", 500, 500)), Some(1000.0));
         clock.forget(&"a");
-        // Leg b numbers its time otherwise; the stitch has joined it.
+        // Leg b has different timestamps, which the stitch has mapped to the output timeline.
         assert_eq!(seconds(clock.of_frame("b", 7_000_000, 90_500)), Some(1001.0));
         clock.report("b", ntp(3000), 7_000_000);
         assert_eq!(seconds(clock.of_frame("b", 7_090_000, 180_500)), Some(3001.0));

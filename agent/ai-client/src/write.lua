@@ -1,11 +1,11 @@
--- Writes a checkpoint, unless another copy of the worker has taken over.
+-- Writes a checkpoint, unless another instance of the worker has taken over.
 --
--- KEYS  1 checkpoint of this worker and stream, as claim.lua describes it
--- ARGV  holder, epoch, record, keep for (ms), how long ago this copy began (ms)
+-- KEYS  1 the checkpoint of this worker and stream (see claim.lua)
+-- ARGV  holder, epoch, record, time to live (ms), age of this instance (ms)
 -- Returns {'written'} or {'superseded', epoch, holder}
 --
--- Where Redis has lost the claim, or has an older one, this one is restored. Epochs begin anew in a Redis that has lost
--- everything, so a copy that began later may have the lower one: it keeps its claim.
+-- If Redis has lost the claim or has an older one, this instance's claim is restored. Epochs restart when Redis loses
+-- its data, so an instance that started later may have a lower epoch. That instance keeps its claim.
 
 local held = redis.call('HMGET', KEYS[1], 'epoch', 'holder', 'began')
 local epoch, own = tonumber(held[1] or '0') or 0, tonumber(ARGV[2])
@@ -13,7 +13,7 @@ local now = redis.call('TIME')
 local began = tonumber(now[1]) * 1000 + math.floor(tonumber(now[2]) / 1000) - tonumber(ARGV[5])
 local superseded = epoch > own
 if held[2] and held[2] ~= ARGV[1] then
-    -- One that was written by a release before does not say when it began.
+    -- Older releases do not write the start time.
     local other = tonumber(held[3] or '')
     superseded = superseded or (other and other >= began) or (not other and epoch == own)
 end

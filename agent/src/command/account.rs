@@ -1,9 +1,10 @@
-//! Root does not trust the agent's account.
+//! Drops root privileges before a command touches files that the agent's account controls.
 //!
-//! That account owns `/etc/mtxfleet`, since the agent writes MediaMTX's file there. So it can make any name in that folder lead to any file,
-//! and `agent.toml` name any. Whatever root's commands do with these, they do with the rights of that account.
+//! The agent's account owns `/etc/mtxfleet`, because the agent writes `mediamtx.yml` there. That account could replace
+//! any file in the directory with a symlink, or make `agent.toml` name any path. Commands run by root therefore access
+//! these files with the permissions of the agent's account.
 //!
-//! Linux keeps rights for each thread, and those that it starts inherit them.
+//! On Linux, user and group IDs are per thread, and new threads inherit them.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -16,12 +17,13 @@ pub(super) const FOLDER: &str = "/etc/mtxfleet";
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Owner {
     user: u32,
-    /// The folder's, which is MediaMTX's.
+    /// The group of the directory, which is MediaMTX's group.
     group: u32,
 }
 
 impl Owner {
-    /// Of a path that root must not trust; `None` for any other, and for anybody but root.
+    /// Returns the account to switch to before accessing `path`. Returns `None` unless the process runs as root and
+    /// `path` is inside a configuration directory that another account owns.
     pub(super) fn of(path: &Path) -> Option<Self> {
         Self::within(Path::new(FOLDER), path)
     }
@@ -32,7 +34,7 @@ impl Owner {
         Some(Self { user: folder.uid(), group: folder.gid() })
     }
 
-    /// For good. Before this thread has started others.
+    /// Permanently switches the current thread to this account. Call this before the thread spawns other threads.
     pub(super) fn take_on(self) -> std::io::Result<()> {
         let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
         let own_group = users.lines().find_map(|line| {
@@ -51,7 +53,7 @@ impl Owner {
     }
 }
 
-/// Work with `path`, or with what the file there names.
+/// Runs `work` as the owner of `path`. Use this for any access to `path`, or to a file that its contents name.
 pub(super) fn as_owner_of<T: Send>(path: &Path, work: impl FnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
     match Owner::of(path) {
         Some(owner) => owner.does(work),
@@ -59,7 +61,7 @@ pub(super) fn as_owner_of<T: Send>(path: &Path, work: impl FnOnce() -> anyhow::R
     }
 }
 
-/// The same for all that this command does from here on.
+/// Like [`as_owner_of`], but the switch lasts for the rest of the command.
 pub(super) fn become_owner_of(path: &Path) -> std::io::Result<()> {
     Owner::of(path).map_or(Ok(()), Owner::take_on)
 }
@@ -72,27 +74,27 @@ mod tests {
 
     #[test]
     fn a_link_in_the_agents_folder_leads_root_nowhere_that_the_agent_cannot_go() {
-        let around = tempfile::tempdir().expect("a folder");
+        let around = tempfile::tempdir().expect("create a temporary directory");
         let (folder, roots) = (around.path().join("mtxfleet"), around.path().join("shadow"));
         let link = folder.join("http.token");
-        std::fs::set_permissions(around.path(), PermissionsExt::from_mode(0o755)).expect("its own");
-        std::fs::create_dir(&folder).expect("made");
-        assert!(Owner::within(&folder, &link).is_none(), "a folder of one's own");
+        std::fs::set_permissions(around.path(), PermissionsExt::from_mode(0o755)).expect("set permissions");
+        std::fs::create_dir(&folder).expect("create the directory");
+        assert!(Owner::within(&folder, &link).is_none(), "no switch is needed for the caller's own directory");
         if !geteuid().is_root() {
-            return eprintln!("skipped: what root does in another's folder: this is not root");
+            return eprintln!("skipped: testing the privilege drop requires root");
         }
         std::fs::write(&roots, "secret").expect("written");
-        std::fs::set_permissions(&roots, PermissionsExt::from_mode(0o640)).expect("its own");
+        std::fs::set_permissions(&roots, PermissionsExt::from_mode(0o640)).expect("set permissions");
         symlink(&roots, &link).expect("linked");
-        chown(&folder, Some(60_001), Some(60_002)).expect("root may");
+        chown(&folder, Some(60_001), Some(60_002)).expect("root can change the owner");
         assert!(Owner::within(&folder, &roots).is_none());
-        let owner = Owner::within(&folder, &link).expect("another's");
+        let owner = Owner::within(&folder, &link).expect("another account owns the directory");
         assert!(
             owner.does(|| Ok(std::fs::read(&link)?)).is_err() && owner.does(|| Ok(std::fs::write(&link, "")?)).is_err()
         );
-        owner.does(|| Ok(std::fs::write(folder.join("new"), "")?)).expect("its own folder");
-        let new = std::fs::metadata(folder.join("new")).expect("there");
+        owner.does(|| Ok(std::fs::write(folder.join("new"), "")?)).expect("the owner can write to its directory");
+        let new = std::fs::metadata(folder.join("new")).expect("the file exists");
         assert_eq!((new.uid(), new.gid()), (60_001, 60_002));
-        assert_eq!(std::fs::read(&link).expect("this thread is root still"), b"secret");
+        assert_eq!(std::fs::read(&link).expect("this thread is still root"), b"secret");
     }
 }

@@ -1,4 +1,4 @@
-//! `mtxfleet settings adopt`: from the same lines in each node's `agent.toml` to the fleet's settings.
+//! `mtxfleet settings adopt` moves fleet-wide keys from a node's `agent.toml` into the replicated fleet settings.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use crate::edge::server_file::{SECRET, replace};
 
 #[derive(Debug, clap::Args)]
 pub struct Adopt {
-    /// The configuration of this machine's agent.
+    /// Path to the configuration file of this machine's agent.
     #[arg(long, default_value = "/etc/mtxfleet/agent.toml")]
     config: PathBuf,
     #[command(flatten)]
@@ -24,7 +24,7 @@ pub struct Adopt {
 impl Adopt {
     pub async fn run(self) -> anyhow::Result<()> {
         let shown = self.config.display().to_string();
-        // The token's file may be root's.
+        // Read the token before dropping privileges, because only root may be able to read its file.
         let api = Api::new(&self.access)?;
         super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
@@ -33,10 +33,11 @@ impl Adopt {
         let taken = take(&mut own, &config);
         ensure!(
             own.get("access").is_none(),
-            "{shown}: access.doorman is each node's own, and [access] stands in one place as a whole: take it out, and try again"
+            "{shown}: cannot move [access] to the fleet settings, because access.doorman is a per-node key \
+             and the section cannot be split. Remove access.doorman and try again"
         );
         if taken.is_empty() {
-            return say(format!("{shown} says nothing that is the fleet's.\n"));
+            return say(format!("{shown} contains no fleet-wide settings.\n"));
         }
         let keys = taken.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>().join(", ");
         let put = |_: &SettingsView, document: &mut DocumentMut| {
@@ -59,21 +60,24 @@ impl Adopt {
             }
             ensure!(
                 differing.is_empty(),
-                "the fleet has these otherwise: {}; take them out of {shown}, or change the fleet's with `mtxfleet settings edit`",
+                "the fleet settings have different values for: {}. Remove these keys from {shown}, or \
+                 change the fleet settings with `mtxfleet settings edit`",
                 differing.join(", ")
             );
             Ok(())
         };
         let ((), who) = change(&api, &format!("{keys} of {}", config.node.id), put).await?;
-        replace(&self.config, &own.to_string(), SECRET).with_context(|| format!("{shown} cannot be written"))?;
+        replace(&self.config, &own.to_string(), SECRET).with_context(|| format!("cannot write {shown}"))?;
         api.of_node(Some(&config.node.id)).await?.order_reload().await?;
         say(format!(
-            "The fleet's settings have now: {keys}\n{shown} has them no more. {who}\nRun this on the other nodes, too.\n"
+            "Moved to the fleet settings: {keys}\nRemoved these keys from {shown}. {who}\nRun this command \
+             on the other nodes too.\n"
         ))
     }
 }
 
-/// Takes out of the file what is the fleet's; secrets come from their files.
+/// Removes the fleet-wide keys from the document and returns them. A token that is configured as a file is returned by
+/// value.
 fn take(own: &mut DocumentMut, config: &Config) -> Vec<(String, Item)> {
     let mut taken = Vec::new();
     for key in FLEETS {
@@ -94,7 +98,7 @@ fn take(own: &mut DocumentMut, config: &Config) -> Vec<(String, Item)> {
         });
         taken.extend(table.remove(name).or(from_file).map(|item| (key.to_owned(), item)));
     }
-    // Sections of which nothing is left.
+    // Remove sections that are now empty.
     let empty: Vec<String> = own.iter().filter(|(_, item)| is_empty(item)).map(|(key, _)| key.to_owned()).collect();
     empty.iter().for_each(|key| _ = own.remove(key));
     taken
@@ -104,7 +108,7 @@ fn is_empty(item: &Item) -> bool {
     item.as_table().is_some_and(|table| table.iter().all(|(_, item)| is_empty(item)))
 }
 
-/// By what they say, with the tables in them, however that is written.
+/// Compares two items by value, including nested tables. Formatting, comments and key order are ignored.
 fn same(a: &Item, b: &Item) -> bool {
     let said = |item: &Item| {
         let mut document = DocumentMut::new();

@@ -1,4 +1,5 @@
-//! `mtxfleet agent`: starts every part, and runs the event loop over them.
+//! `mtxfleet agent` starts every component of the agent and runs the event loop over them. The submodules start one
+//! group of components each.
 
 mod api;
 mod configuration;
@@ -26,14 +27,14 @@ use crate::node::{Node, Now};
 
 #[derive(Debug, clap::Args)]
 pub struct Agent {
-    /// The configuration, a TOML file.
+    /// Path to the TOML configuration file.
     #[arg(long, default_value = "/etc/mtxfleet/agent.toml")]
     config: PathBuf,
 }
 
 impl Agent {
     pub async fn run(self) -> anyhow::Result<()> {
-        // From here on it ends no process.
+        // Install the handler first, so that an early SIGHUP does not terminate the process.
         let hangup = signal(SignalKind::hangup())?;
         super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
@@ -50,7 +51,7 @@ impl Agent {
     }
 }
 
-/// The same configuration with what the cloud says of this machine, where the file at `path` leaves that to the cloud.
+/// Fills in the keys that the file at `path` leaves unset with the cloud's metadata for this instance.
 async fn on_this_machine(config: Config, path: &Path) -> anyhow::Result<Config> {
     let Some(cloud) = &config.cloud else { return Ok(config) };
     match cloud::this_machine(&cloud.driver, &config.cluster.name, config.node.role).await? {
@@ -96,17 +97,18 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
     tokio::select! {
         ended = EventLoop::new(clock, config.cluster.name.to_string(), node, edges, pace).run(first, stop) => ended?,
         last = gossip.later_start.wait() => {
-            tracing::warn!("the others know a later start of this node: its clock was ahead then, or is behind; the agent starts anew");
+            tracing::warn!("peers have seen a later start time for this node, so its clock was ahead then or is behind \
+             now; restarting the agent");
             anew = Some(*last);
         }
         address = moves => {
-            tracing::warn!(%address, "this machine has another address, and the others were told the old one; the agent starts anew");
+            tracing::warn!(%address, "this machine's address differs from the one advertised to peers; restarting the agent");
             anew = Some(0);
         }
     }
     reloading.logins.leave().await;
     if let Some(after) = anew {
-        return Err(state_file::start_anew(after)).context("the agent cannot start anew; start it again");
+        return Err(state_file::start_anew(after)).context("the agent failed to restart itself; start it manually");
     }
     tracing::info!("agent stopped");
     Ok(())

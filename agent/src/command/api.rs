@@ -1,4 +1,4 @@
-//! The HTTP API, as the subcommands use it.
+//! The HTTP client that subcommands use to call an agent's API, and the command-line flags that select the agent.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,39 +18,40 @@ use tokio::time::error::Elapsed;
 use super::exit::Exit;
 use super::init::local;
 
-/// Between two looks at what is waited for.
+/// How often a command polls while it waits for a condition.
 pub const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// An agent that starts anew is waited for this long.
+/// How long a command waits for a restarting agent.
 pub const AGENT_AWAY: Duration = Duration::from_secs(30);
 
-/// Which agent to ask, and how to prove that one may change something.
+/// Flags that select an agent and authenticate to it.
 #[derive(Debug, Clone, clap::Args)]
 pub struct AgentAccess {
-    /// Any agent of the fleet [default: this machine's].
+    /// Address of any agent in the fleet [default: the agent on this machine].
     #[arg(long, env = "MTXFLEET_AGENT")]
     pub agent: Option<String>,
-    /// File that holds the agents' `http.token`; or set MTXFLEET_TOKEN [default: that of this machine's agent, for it].
+    /// File that contains the operator token (`http.token`). You can set MTXFLEET_TOKEN instead [default: the local
+    /// agent's token, unless --agent is set].
     #[arg(long)]
     pub token_file: Option<PathBuf>,
 }
 
-/// Flags of a command that shows a table.
+/// Flags of a command that prints a table.
 #[derive(Debug, clap::Args)]
 pub struct Listing {
     #[command(flatten)]
     pub access: AgentAccess,
-    /// The API's JSON instead of a table.
+    /// Print the API's JSON response instead of a table.
     #[arg(long)]
     pub json: bool,
 }
 
-/// Flags of a command that orders something of one node.
+/// Flags of a command that acts on one node.
 #[derive(Debug, clap::Args)]
 pub struct OfNode {
-    /// The node; without it, the one whose agent is asked.
+    /// The node to act on [default: the node of the agent that is contacted].
     pub node: Option<NodeId>,
-    /// The API's JSON instead of words.
+    /// Print the API's JSON response instead of text.
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
@@ -58,7 +59,7 @@ pub struct OfNode {
 }
 
 impl OfNode {
-    /// That node's own.
+    /// Returns a client for the selected node's agent.
     pub async fn agent(&self) -> anyhow::Result<Api> {
         Api::new(&self.access)?.of_node(self.node.as_ref()).await
     }
@@ -69,13 +70,13 @@ pub struct Api {
     client: reqwest::Client,
     agent: String,
     token: Option<String>,
-    /// The agent that was named first is reached through TLS, so that the token goes to no other in clear.
+    /// True if the user gave an `https://` address. The token is then never sent to any agent unencrypted.
     needs_tls: bool,
 }
 
 impl Api {
     /// # Errors
-    /// When the token file cannot be read.
+    /// Fails if the token file cannot be read.
     pub fn new(access: &AgentAccess) -> anyhow::Result<Self> {
         crate::edge::tls::install_crypto();
         let (agent, local_token) = match &access.agent {
@@ -90,7 +91,7 @@ impl Api {
             }
             None => std::env::var("MTXFLEET_TOKEN").ok().or(local_token),
         };
-        // Of several that are good the first is shown.
+        // A token file may list several valid tokens. Send the first.
         let token = token.map(|text| text.lines().next().unwrap_or_default().trim().to_owned());
         let client = client(None)?;
         let needs_tls = is_through_tls(&agent);
@@ -101,33 +102,33 @@ impl Api {
         self.get("/v1/fleet").await
     }
 
-    /// When this agent started, once it says so.
+    /// Returns the agent's start time, or `None` if the agent has not published it yet.
     pub async fn started(&self) -> anyhow::Result<Option<mtxfleet_wire::UnixMillis>> {
         let node: MemberView = self.get("/v1/node").await?;
         Ok(node.facts.map(|facts| facts.started))
     }
 
-    /// What the node whose agent this is says of itself.
+    /// Returns the load report of this agent's node.
     ///
     /// # Errors
-    /// No agent answers, or one that has only started.
+    /// Fails if the agent is unreachable or has not produced a report yet.
     pub async fn load(&self) -> anyhow::Result<LoadReport> {
         let node: MemberView = self.get("/v1/node").await?;
-        node.load.context("its agent has only started")
+        node.load.context("the node's agent is still starting; try again")
     }
 
     /// # Errors
-    /// No agent answers, or one that has no verdict yet.
+    /// Fails if the agent is unreachable or has no health summary yet.
     pub async fn health(&self) -> anyhow::Result<HealthView> {
         self.get("/v1/health").await
     }
 
-    /// None where that cannot be told.
+    /// Returns the known balancers, or an empty list if the request fails.
     pub async fn balancers(&self) -> Vec<mtxfleet_wire::BalancerRecord> {
         self.get::<WorkersView>("/v1/workers").await.map(|view| view.balancers).unwrap_or_default()
     }
 
-    /// `None`: there was no drain since the agent started.
+    /// Returns the current or latest drain, or `None` if there has been none since the agent started.
     pub async fn drain(&self) -> anyhow::Result<Option<DrainView>> {
         let response = self.send(self.client.get(self.url("/v1/drain"))).await?;
         if response.status() == StatusCode::NOT_FOUND {
@@ -136,11 +137,11 @@ impl Api {
         Ok(Some(read(response).await?))
     }
 
-    /// The inner error says why the node refused.
+    /// Requests a drain. The inner error is the node's reason for refusing.
     pub async fn order_drain(&self, order: &DrainOrder) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
         let ask = |order: &DrainOrder| self.authorised(self.client.post(self.url("/v1/drain")).json(order));
         let mut response = ask(order).await?;
-        // An agent of the release before refuses the field that it does not know.
+        // Agents of the previous release reject the unknown `ordered_by` field, so retry without it.
         if response.status() == StatusCode::BAD_REQUEST && !order.ordered_by.is_operator() {
             response = ask(&DrainOrder { ordered_by: OrderedBy::Operator, ..order.clone() }).await?;
         }
@@ -151,41 +152,41 @@ impl Api {
         changed(self.authorised(self.client.delete(self.url("/v1/drain"))).await?).await
     }
 
-    /// Has the agent read its configuration again.
+    /// Makes the agent reload its configuration.
     ///
     /// # Errors
-    /// All that is wrong with the file: then nothing has changed.
+    /// Fails with every error in the file. The running configuration is then unchanged.
     pub async fn order_reload(&self) -> anyhow::Result<ReloadView> {
         self.with_token(Method::POST, "/v1/reload").await
     }
 
-    /// The same access to the agent of another node; `None`: the agent that is asked.
+    /// Returns a client with the same token for another node's agent. `None` selects the current agent.
     ///
     /// # Errors
-    /// When the fleet does not know the node, or where its agent is.
+    /// Fails if the node, or the address of its agent, is unknown.
     pub async fn of_node(&self, node: Option<&NodeId>) -> anyhow::Result<Self> {
         let fleet = self.fleet().await?;
         self.within(&fleet, node.unwrap_or(&fleet.seen_by))
     }
 
-    /// The same, by a fleet that is known already.
+    /// Like [`Self::for_node`], but uses a fleet view that was already fetched.
     ///
     /// # Errors
-    /// As [`Self::of_node`].
+    /// Fails in the same cases as [`Self::for_node`].
     pub fn within(&self, fleet: &FleetView, node: &NodeId) -> anyhow::Result<Self> {
         let Some(member) = fleet.members.iter().find(|member| member.node == *node) else {
             let known: Vec<&str> = fleet.members.iter().map(|member| member.node.as_str()).collect();
-            bail!("no node {node} in fleet {}; it has {}", fleet.cluster, known.join(", "));
+            bail!("there is no node {node} in fleet {}; known nodes: {}", fleet.cluster, known.join(", "));
         };
-        // The agent that answered is reached as it was; its own idea of its address may be good for other nodes only.
+        // Keep the address that already works. The agent's advertised address may be reachable from other nodes only.
         if *node == fleet.seen_by {
             return Ok(self.clone());
         }
-        let Some(facts) = &member.facts else { bail!("{node} has not said yet where its agent is; try again") };
+        let Some(facts) = &member.facts else { bail!("{node} has not advertised its agent's address yet; try again") };
         Ok(Self { agent: facts.agent_url(), client: client(facts.tls.agent.clone())?, ..self.clone() })
     }
 
-    /// Asks the agents of all nodes that live at once, and gives what came of each.
+    /// Calls the agents of all live nodes concurrently and returns each node's result.
     pub async fn ask_all<T>(
         &self,
         ask: impl AsyncFn(Self) -> anyhow::Result<T>,
@@ -195,47 +196,47 @@ impl Api {
         Ok(join_all(living(&fleet).map(async |member| (member.node.clone(), of(&member.node).await))).await)
     }
 
-    /// The fleet's settings: the newest, or this version.
+    /// Returns the given version of the fleet settings, or the latest version.
     ///
     /// # Errors
-    /// The token is not the operator's, or there is no such version.
+    /// Fails if the token is not the operator token, or if the version does not exist.
     pub async fn settings(&self, version: Option<&str>) -> anyhow::Result<SettingsView> {
         let query: Vec<(&str, &str)> = version.map(|version| ("version", version)).into_iter().collect();
         read(self.authorised(self.client.get(self.url("/v1/settings")).query(&query)).await?).await
     }
 
-    /// The newest first.
+    /// Returns the versions of the fleet settings, newest first.
     pub async fn settings_history(&self) -> anyhow::Result<Vec<SettingsVersion>> {
         self.with_token(Method::GET, "/v1/settings/history").await
     }
 
-    /// `None`: others have changed them meanwhile.
+    /// Submits new fleet settings. Returns `None` if a concurrent change came first.
     ///
     /// # Errors
-    /// All that is wrong with the text: then nothing has changed.
+    /// Fails with every validation error. The settings are then unchanged.
     pub async fn order_settings(&self, order: &SettingsOrder) -> anyhow::Result<Option<SettingsVersion>> {
         let response = self.authorised(self.client.post(self.url("/v1/settings")).json(order)).await?;
         match response.status() {
             StatusCode::CONFLICT => Ok(None),
             StatusCode::UNPROCESSABLE_ENTITY => {
-                let problem: serde_json::Value = response.json().await.context("the agent's answer cannot be read")?;
-                Err(Exit::Refused.with(problem["error"].as_str().unwrap_or("the settings are refused")))
+                let problem: serde_json::Value = response.json().await.context("cannot parse the agent's response")?;
+                Err(Exit::Refused.with(problem["error"].as_str().unwrap_or("the agent rejected the settings")))
             }
             _ => read(response).await.map(Some),
         }
     }
 
-    /// What anybody may ask.
+    /// Sends a GET request without the token.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         read(self.send(self.client.get(self.url(path))).await?).await
     }
 
-    /// What only the operator may ask, or orders without more words.
+    /// Sends an authenticated request that has no body.
     pub async fn with_token<T: DeserializeOwned>(&self, method: Method, path: &str) -> anyhow::Result<T> {
         read(self.authorised(self.client.request(method, self.url(path))).await?).await
     }
 
-    /// Orders something, and gives what came of it.
+    /// Sends an authenticated POST request with a JSON body and parses the response.
     pub async fn order<T: DeserializeOwned>(&self, path: &str, order: &impl Serialize) -> anyhow::Result<T> {
         read(self.authorised(self.client.post(self.url(path)).json(order)).await?).await
     }
@@ -248,33 +249,33 @@ impl Api {
                 client = self::client(Some(certificate))?;
             } else if self.needs_tls && !is_through_tls(&self.agent) {
                 bail!(
-                    "the fleet knows this agent as {}, and the token would go there in clear; name the node's own http.tls_listen: \
-                     --agent https://HOST:PORT",
+                    "refusing to send the token unencrypted to {}, the address that this agent advertises; \
+                     connect to the node's http.tls_listen address with --agent https://HOST:PORT",
                     self.agent
                 );
             }
-            let bearer = format!("Bearer {token}").parse().context("the token has characters that no token has")?;
+            let bearer = format!("Bearer {token}").parse().context("the token contains invalid characters")?;
             request.headers_mut().insert(AUTHORIZATION, bearer);
         }
         let response = self.send(reqwest::RequestBuilder::from_parts(client, request)).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
-            let what = if self.token.is_some() { "the agent does not take this token" } else { "this needs a token" };
-            bail!("{what}; give the agents' http.token with --token-file, or in MTXFLEET_TOKEN");
+            let what = if self.token.is_some() { "the agent rejected the token" } else { "this command requires a token" };
+            bail!("{what}; pass the value of http.token with --token-file or in MTXFLEET_TOKEN");
         }
         Ok(response)
     }
 
-    /// What the agent that was named by `http://` says it shows through TLS. That keeps the token from whoever listens, and not from who
-    /// answers in the agent's place.
+    /// Asks an agent that was given as `http://` for its certificate fingerprint, so that the request can be upgraded
+    /// to TLS. This protects the token from eavesdroppers, but not from an attacker who impersonates the agent.
     async fn certificate(&self, url: &reqwest::Url) -> Option<String> {
         let port = url.port().filter(|_| url.scheme() == "http" && !self.needs_tls)?;
         let facts = self.get::<MemberView>("/v1/node").await.ok()?.facts?;
-        // At another port a web server may stand before it.
+        // If the port differs from the advertised one, a reverse proxy may be in front of the agent.
         facts.tls.agent.filter(|_| facts.http.ends_with(&format!(":{port}")))
     }
 
     async fn send(&self, request: reqwest::RequestBuilder) -> anyhow::Result<Response> {
-        let hint = || format!("no agent answers at {}; name one with --agent, or in MTXFLEET_AGENT", self.agent);
+        let hint = || format!("cannot reach an agent at {}; set its address with --agent or MTXFLEET_AGENT", self.agent);
         request.send().await.with_context(hint)
     }
 
@@ -287,7 +288,7 @@ pub fn living(fleet: &FleetView) -> impl Iterator<Item = &MemberView> {
     fleet.members.iter().filter(|member| member.liveness == Liveness::Alive)
 }
 
-/// Looks until something is found, `within` this time.
+/// Polls until `poll` returns a value or `timeout` elapses.
 pub async fn wait_for<T>(within: Duration, look: impl AsyncFn() -> Option<T>) -> Result<T, Elapsed> {
     let looks = async {
         loop {
@@ -300,9 +301,9 @@ pub async fn wait_for<T>(within: Duration, look: impl AsyncFn() -> Option<T>) ->
     tokio::time::timeout(within, looks).await
 }
 
-/// `certificate`: by which the fleet knows the agent.
+/// Builds an HTTP client. `certificate` is the fingerprint to pin, as the agent advertises it in gossip.
 fn client(certificate: Option<String>) -> reqwest::Result<reqwest::Client> {
-    // An answer to an order may take as long as the registry's admission.
+    // A drain request can take as long as admission by the registry.
     crate::edge::agent_login::direct_to(Vec::from_iter(certificate)).timeout(Duration::from_secs(10)).build()
 }
 
@@ -312,25 +313,26 @@ fn is_through_tls(agent: &str) -> bool {
 
 async fn changed(response: Response) -> anyhow::Result<Result<DrainView, DrainRefusal>> {
     if response.status() == StatusCode::CONFLICT {
-        return Ok(Err(response.json().await.context("the agent refused, but not in words that are understood")?));
+        return Ok(Err(response.json().await.context("the agent refused the request, and its reason cannot be parsed")?));
     }
     Ok(Ok(read(response).await?))
 }
 
-/// The body, or the error in it. Where the fleet's rules refuse, that is no failure.
+/// Parses the response body, or returns the error that it contains. A refusal and a temporary outage each get their own
+/// exit code.
 async fn read<T: DeserializeOwned>(response: Response) -> anyhow::Result<T> {
     let status = response.status();
     let passes = status == StatusCode::SERVICE_UNAVAILABLE && response.headers().contains_key(RETRY_AFTER);
     if status.is_success() {
-        return response.json().await.context("the agent's answer cannot be read; is it of another version?");
+        return response.json().await.context("cannot parse the agent's response; check that the agent runs the same version as this command");
     }
     let text = response.text().await.unwrap_or_default();
     let error = serde_json::from_str::<serde_json::Value>(&text).ok();
     match error.as_ref().and_then(|error| error["error"].as_str()) {
         Some(refusal) if status == StatusCode::CONFLICT => Err(Exit::Refused.with(refusal)),
         Some(busy) if passes => Err(Exit::Busy.with(busy)),
-        Some(error) => bail!("the agent answers {status}: {error}"),
-        None => bail!("the agent answers {status}"),
+        Some(error) => bail!("the agent returned {status}: {error}"),
+        None => bail!("the agent returned {status}"),
     }
 }
 
@@ -346,9 +348,9 @@ mod tests {
         let access = AgentAccess { agent: Some(listener.local_addr().expect("bound").to_string()), token_file: None };
         let refuses = axum::Router::new().fallback(async || StatusCode::UNAUTHORIZED);
         tokio::spawn(async move { axum::serve(listener, refuses).await });
-        for (token, said) in [(Some("wrong"), "the agent does not take this token"), (None, "this needs a token")] {
-            let api = Api { token: token.map(str::to_owned), ..Api::new(&access).expect("made") };
-            let refused = api.order_undrain().await.expect_err("it is refused").to_string();
+        for (token, said) in [(Some("wrong"), "the agent rejected the token"), (None, "this command requires a token")] {
+            let api = Api { token: token.map(str::to_owned), ..Api::new(&access).expect("create the client") };
+            let refused = api.order_undrain().await.expect_err("the request is rejected").to_string();
             assert!(refused.contains(said) && refused.contains("http.token with --token-file"), "{refused}");
         }
     }
@@ -371,13 +373,13 @@ mod tests {
         let told = async |given: &str, node: &str| {
             let api = Api { token: Some("secret".to_owned()), ..Api::new(&agent(given)).expect("made") };
             let of_node = api.within(&fleet, &node.parse().expect("valid")).expect("known");
-            format!("{:#}", of_node.order_undrain().await.expect_err("nobody listens there"))
+            format!("{:#}", of_node.order_undrain().await.expect_err("the port is closed"))
         };
         let refused = told("https://127.0.0.1:1", "d2").await;
-        assert!(refused.contains("the token would go there in clear"), "{refused}");
+        assert!(refused.contains("refusing to send the token unencrypted"), "{refused}");
         for (given, node) in [("https://127.0.0.1:1", "d1"), ("http://127.0.0.1:1", "d2")] {
             let tried = told(given, node).await;
-            assert!(tried.contains("no agent answers"), "{tried}");
+            assert!(tried.contains("cannot reach an agent"), "{tried}");
         }
     }
 }

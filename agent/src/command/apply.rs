@@ -1,9 +1,9 @@
-//! `mtxfleet apply`: changes of MediaMTX's settings that would cut somebody off, node by node.
+//! `mtxfleet apply` rolls out MediaMTX settings that would disconnect clients. It drains one node at a time:
 //!
 //! ```text
-//!  settings wait --drain--> nobody is connected --its agent writes mediamtx.yml--> none waits --undrain--> in service --> next node
+//!  settings pending --drain--> no clients --agent writes mediamtx.yml--> applied --undrain--> in service --> next node
 //! ```
-//! It may be stopped anywhere, and called again: each drain's record says who ordered it.
+//! The command can be interrupted and run again at any point, because each drain record names its requester.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,23 +21,24 @@ use super::undrain::wait_back;
 
 const REASON: &str = "mtxfleet apply";
 
-/// An agent looks every 2 s whether it may write, and another MediaMTX tries the file first.
+/// How long a drained node may take to apply its settings. The agent checks every 2 s whether it can write the file,
+/// and first validates the file with a second MediaMTX process.
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 
-/// An agent takes up to 3 s to see that its settings have changed.
+/// How many times to poll for pending settings. An agent takes up to 3 s to notice a change.
 const LOOKS: u32 = 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Apply {
-    /// Only these nodes.
+    /// Apply the settings to these nodes only [default: all nodes].
     nodes: Vec<NodeId>,
-    /// Drain also where the rules refuse: too few nodes left, or Redis away.
+    /// Drain even if too few nodes would remain or Redis is unreachable.
     #[arg(long)]
     force: bool,
-    /// JSON for each drain as it ends, as `drain --wait --json` has it; words go to standard error.
+    /// Print each finished drain as JSON, like `drain --wait --json`. Progress goes to standard error.
     #[arg(long)]
     json: bool,
-    // Without news, until it is taken that no more settings wait.
+    // After this many polls without a match, the command concludes that no more settings are pending.
     #[arg(skip = LOOKS)]
     looks: u32,
     #[command(flatten)]
@@ -46,14 +47,15 @@ pub struct Apply {
 
 impl Apply {
     /// # Errors
-    /// When a node cannot be drained, or does not take its settings: it and those after it are left as they are.
+    /// Fails if a node cannot be drained or does not apply its settings. That node and the remaining nodes are left as
+    /// they are.
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
         let fleet = api.fleet().await?;
         self.nodes.iter().try_for_each(|node| api.within(&fleet, node).map(drop))?;
         let (mut seen, mut any) = (BTreeSet::new(), false);
         loop {
-            // An agent that starts anew has to hear the others again: the looks begin again, too.
+            // A restarted agent must rediscover its peers, so the poll count starts again after an error.
             let next = match wait_for(AGENT_AWAY, async || self.next(&api, &seen).await.ok()).await {
                 Ok(next) => next,
                 Err(_) => self.next(&api, &seen).await?,
@@ -62,10 +64,11 @@ impl Apply {
             any |= self.apply(&agent, &node, &load).await?;
             seen.insert(node);
         }
-        if any { Ok(()) } else { self.say("no settings wait") }
+        if any { Ok(()) } else { self.say("No settings are pending.") }
     }
 
-    /// A node that is concerned by its own word, with its agent and that word.
+    /// Finds the next node that needs attention, and confirms this with the node's own agent. Returns the node, a
+    /// client for its agent and its load report.
     async fn next(&self, api: &Api, seen: &BTreeSet<NodeId>) -> anyhow::Result<Option<(NodeId, Api, LoadReport)>> {
         let is_meant = |node: &NodeId| (self.nodes.is_empty() || self.nodes.contains(node)) && !seen.contains(node);
         let is_next = |member: &&MemberView| member.load.as_ref().is_some_and(is_concerned) && is_meant(&member.node);
@@ -83,10 +86,11 @@ impl Apply {
         Ok(None)
     }
 
-    /// False where nothing was to be done.
+    /// Drains the node, waits for it to apply its settings and undrains it. Returns false if there was nothing to do.
     async fn apply(&self, agent: &Api, node: &NodeId, load: &LoadReport) -> anyhow::Result<bool> {
         if load.waiting_settings > 0 {
-            self.say(format!("{node}: {} setting(s) wait until nobody is connected", load.waiting_settings))?;
+            let plural = if load.waiting_settings == 1 { "" } else { "s" };
+            self.say(format!("{node}: draining to apply {} pending setting{plural}", load.waiting_settings))?;
             let (force, reason, ordered_by) = (self.force, REASON.to_owned(), OrderedBy::Apply);
             let order = DrainOrder { force, keep: true, reason, ordered_by, ..DrainOrder::default() };
             match agent.order_drain(&order).await? {
@@ -96,16 +100,16 @@ impl Apply {
                 }
                 Err(DrainRefusal::AlreadyOffline) => {}
                 Err(refusal) => {
-                    return refused(&format!("{node} is not drained"), &refusal, self.json).map(|()| false);
+                    return refused(&format!("cannot drain {node}"), &refusal, self.json).map(|()| false);
                 }
             }
         }
         let mut drain = agent.drain().await?;
-        // Only its record says whose it was.
+        // Only the record of a finished drain names its requester, so wait for the drain to end.
         if let Some(under_way) = drain.take_if(|drain| drain.record.is_none()) {
             drain = match watch(agent, under_way, self.json).await {
                 Ok(()) => agent.drain().await?,
-                // With its drain an agent may end, and its machine.
+                // The agent may exit after a drain, and its instance may be terminated.
                 Err(_) => None,
             };
         }
@@ -116,18 +120,20 @@ impl Apply {
         }
         let is_done = |load: &LoadReport| load.waiting_settings == 0 && load.server == ServerHealth::Up;
         let done = wait_for(DONE_WITHIN, async || agent.load().await.ok().filter(is_done)).await;
-        done.with_context(|| format!("in vain for {DONE_WITHIN:?}")).with_context(|| {
-            format!("{node} stays drained, since its MediaMTX has not taken its settings; `mtxfleet status` says why")
+        done.with_context(|| format!("timed out after {DONE_WITHIN:?}")).with_context(|| {
+            format!("{node} remains drained because its MediaMTX has not applied the settings; run `mtxfleet \
+             status` for the reason")
         })?;
         if let Err(refusal) = agent.order_undrain().await? {
-            return refused(&format!("{node} stays drained"), &refusal, self.json).map(|()| false);
+            return refused(&format!("{node} remains drained"), &refusal, self.json).map(|()| false);
         }
         wait_back(agent, node).await?;
-        self.say(format!("{node} has its settings, and is back in service"))?;
+        self.say(format!("{node} applied its settings and is back in service"))?;
         Ok(true)
     }
 
-    /// A line of words, which leaves standard output to JSON where that is asked for.
+    /// Prints a progress line. With `--json` the line goes to standard error, so that standard output contains only
+    /// JSON.
     fn say(&self, line: impl std::fmt::Display) -> anyhow::Result<()> {
         if self.json {
             eprintln!("{line}");
@@ -137,20 +143,22 @@ impl Apply {
     }
 }
 
-/// Its settings wait, or this command may have left it drained.
+/// Returns true if the node has pending settings, or if an earlier run of this command may have left it drained.
 fn is_concerned(load: &LoadReport) -> bool {
     load.waiting_settings > 0 || load.state != NodeState::Active
 }
 
-/// Why this command does not bring a node back.
+/// Explains why this command does not undrain the node.
 async fn left_alone(agent: &Api, node: &NodeId) -> String {
     if agent.load().await.is_ok_and(|load| load.state == NodeState::Active) {
-        return format!("{node} serves again: somebody has ended its drain");
+        return format!("{node} is back in service: its drain was ended by another request");
     }
-    format!("{node} is drained by somebody else, and stays so: `mtxfleet undrain {node}` brings it back")
+    format!("{node} remains drained because this command did not start its drain; run `mtxfleet undrain {node}` to \
+     return it to service")
 }
 
-/// An agent of a release before does not say who ordered a drain: there the reason has to tell.
+/// Returns true if `mtxfleet apply` requested the drain. Older agents do not record the requester, so the reason text
+/// is the fallback.
 fn is_own(record: &DrainRecord) -> bool {
     record.ordered_by.map_or(record.reason == REASON, |by| by == OrderedBy::Apply)
 }

@@ -1,4 +1,4 @@
-//! `mtxfleet availability`: how available clusters, nodes and streams were, as one agent saw it.
+//! `mtxfleet availability` prints the uptime of clusters, nodes and streams, as observed by one agent.
 
 use mtxfleet_wire::{Availability as Seconds, AvailabilityView, Subject};
 
@@ -24,7 +24,7 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
     say(shown.table)
 }
 
-/// Its kind, and its name.
+/// Returns the subject's kind and name.
 fn named(subject: &Subject) -> (&str, &str) {
     match subject {
         Subject::Cluster(role) => ("cluster", role.as_str()),
@@ -33,7 +33,7 @@ fn named(subject: &Subject) -> (&str, &str) {
     }
 }
 
-/// Rounded down: 100 % is said only of what was never away.
+/// Formats availability as a percentage. Rounds down, so that 100 % means no downtime at all.
 fn percent(seconds: Seconds) -> String {
     seconds.ratio().map_or_else(|| "-".to_owned(), |ratio| format!("{:.3} %", (ratio * 100_000.0).floor() / 1_000.0))
 }

@@ -1,4 +1,5 @@
-//! `mtxfleet balancer`: a load balancer that follows the fleet.
+//! `mtxfleet balancer` runs a load balancer whose backends follow the fleet's membership. This module only parses
+//! flags. The `mtxfleet-haproxy` and `mtxfleet-proxy` crates do the work.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,67 +15,69 @@ use crate::edge::certificates;
 
 #[derive(Debug, clap::Args)]
 pub struct Balancer {
-    /// http://host:port of some agents, comma-separated. One that answers is enough: it tells of the others.
+    /// Comma-separated agent URLs (http://host:port). One reachable agent is enough to discover the others.
     #[arg(long, env = "MTXFLEET_AGENTS", value_delimiter = ',', required = true)]
     agents: Vec<String>,
-    /// File with a token for the agents in --agents, where something before them asks for one.
+    /// File with a bearer token for the agents in --agents, if a proxy in front of them requires one.
     #[arg(long)]
     token_file: Option<PathBuf>,
-    /// This load balancer's name, different for each: drains wait for it by that. NAME.ZONE keeps streams in a zone (`node.zone`) while
-    /// its nodes have room [default: this machine's name].
+    /// Unique name of this load balancer. Drains wait for it by this name. Use NAME.ZONE to prefer nodes in that zone
+    /// (`node.zone`) while they have capacity [default: the host name].
     #[arg(long)]
     name: Option<String>,
-    /// Where cameras connect.
+    /// Address to listen on for cameras that publish over RTSP.
     #[arg(long, required_unless_present = "distribution_bind")]
     ingestion_bind: Option<SocketAddr>,
-    /// Where RTSP readers connect.
+    /// Address to listen on for RTSP viewers and workers.
     #[arg(long)]
     distribution_bind: Option<SocketAddr>,
     #[command(flatten)]
     players: PlayerPorts,
-    /// Where workers connect that reach no agent: to be given to them as `agents`.
+    /// Address to listen on for workers that cannot reach an agent directly. Pass it to those workers as `agents`.
     #[arg(long)]
     agents_bind: Option<SocketAddr>,
-    /// Certificate and key in one PEM file: HLS, WHEP and agents are then served through TLS alone. It is read again when it changes,
-    /// and nobody is cut.
+    /// PEM file with a certificate and its key. HLS, WHEP and the agent API are then served over TLS only. A changed
+    /// file is reloaded without disconnecting clients.
     #[arg(long, value_name = "FILE")]
     certificate: Option<PathBuf>,
-    /// Where RTSP is read through TLS, beside --distribution-bind.
+    /// Address to listen on for viewers that use RTSP over TLS, in addition to --distribution-bind.
     #[arg(long, requires = "certificate", requires = "distribution_bind")]
     rtsps_bind: Option<SocketAddr>,
-    /// Where cameras publish through TLS, beside --ingestion-bind.
+    /// Address to listen on for cameras that use RTSP over TLS, in addition to --ingestion-bind.
     #[arg(long, requires = "certificate", requires = "ingestion_bind")]
     ingestion_rtsps_bind: Option<SocketAddr>,
-    /// Tell RTSP and RTMP servers the clients' own addresses, by the PROXY protocol. Every node must have this machine in
-    /// `access.balancers` first.
+    /// Send client addresses to the nodes' RTSP and RTMP servers with the PROXY protocol. First add this machine to
+    /// `access.balancers` on every node.
     #[arg(long)]
     send_proxy: bool,
-    /// RTSP goes through HAProxy, too: viewers are cut off with the node that they read from.
+    /// Route RTSP through HAProxy instead of the built-in proxy. Viewers are then disconnected when their node drains
+    /// or fails.
     #[arg(long)]
     rtsp_by_haproxy: bool,
-    /// File with the agents' token for workers (`http.worker_token`): viewers over RTSP then get what was recorded when a node dies,
-    /// and the fleet is told who comes here
-    /// [default: worker.token in /etc/mtxfleet-lb, or else in /etc/mtxfleet, if it can be read].
+    /// File with the worker token (`http.worker_token`). With it, the balancer fills gaps from recordings when a node
+    /// fails, and reports its clients to the fleet [default: worker.token in /etc/mtxfleet-lb or /etc/mtxfleet, if
+    /// readable].
     #[arg(long, value_name = "FILE")]
     worker_token_file: Option<PathBuf>,
-    /// Where Prometheus finds the figures of RTSP [default: nowhere].
+    /// Address to serve the RTSP proxy's Prometheus metrics on [default: disabled].
     #[arg(long)]
     metrics: Option<SocketAddr>,
-    /// Connections at once; each takes two open files [default: as many as the limit on those allows].
+    /// Maximum number of concurrent connections. Each uses two file descriptors [default: as many as the open file
+    /// limit allows].
     #[arg(long)]
     max_connections: Option<u32>,
-    /// Folder for HAProxy's file, its sockets, and what is known of the fleet.
+    /// Directory for the HAProxy configuration, control sockets and cached fleet membership.
     #[arg(long, env = "MTXFLEET_BALANCER_DIR", default_value = "/var/lib/mtxfleet-balancer")]
     dir: PathBuf,
-    /// HAProxy, 2.6 or later.
+    /// Path to HAProxy 2.6 or later.
     #[arg(long, default_value = "haproxy")]
     haproxy: PathBuf,
-    /// What runs this program as the process for RTSP.
+    /// Executable to run as the RTSP proxy process [default: this executable].
     #[arg(long, hide = true)]
     rtsp_program: Option<PathBuf>,
 }
 
-/// The process for RTSP, which `mtxfleet balancer` starts.
+/// The RTSP proxy process. `mtxfleet balancer` starts it.
 #[derive(Debug, clap::Args)]
 pub struct BalancerRtsp {
     #[arg(long)]
@@ -85,12 +88,12 @@ impl BalancerRtsp {
     pub async fn run(self) -> anyhow::Result<()> {
         log();
         let settings = std::io::read_to_string(std::io::stdin())?;
-        let settings = serde_json::from_str(&settings).context("`mtxfleet balancer` starts this")?;
+        let settings = serde_json::from_str(&settings).context("cannot parse the settings on standard input; this command is internal to `mtxfleet balancer`")?;
         Ok(mtxfleet_proxy::server::run(settings, &self.dir).await?)
     }
 }
 
-/// The balancer's own copy, or the one that every node has.
+/// Returns the first readable default token file: the balancer's own copy, then the copy that every node has.
 fn token_of_node() -> Option<PathBuf> {
     let files = ["/etc/mtxfleet-lb/worker.token", "/etc/mtxfleet/worker.token"].map(PathBuf::from);
     files.into_iter().find(|file| std::fs::read(file).is_ok())
@@ -106,7 +109,7 @@ impl Balancer {
             tokio::spawn(certificates::log_daily(file));
         }
         tokio::select! {
-            () = stopped => tracing::info!("ending; what serves clients goes on"),
+            () = stopped => tracing::info!("stopping; HAProxy and the RTSP proxy continue to serve clients"),
             refused = balancer.run() => return Err(refused.into()),
         }
         Ok(())
@@ -121,9 +124,9 @@ impl Balancer {
         self.worker_token_file.as_ref().map(read).transpose()?;
         let name = match self.name {
             Some(name) => name,
-            None => std::fs::read_to_string("/proc/sys/kernel/hostname").context("name this balancer with --name")?,
+            None => std::fs::read_to_string("/proc/sys/kernel/hostname").context("cannot read the host name; set the balancer's name with --name")?,
         };
-        // HAProxy starts itself anew for each reload, from another folder perhaps.
+        // Use absolute paths, because HAProxy re-executes itself on each reload, possibly in another working directory.
         let whole = |file: PathBuf| std::path::absolute(&file).with_context(|| file.display().to_string());
         let tls = self.certificate.map(whole).transpose()?.map(|certificate| Tls {
             certificate: certificate.display().to_string(),
@@ -188,10 +191,10 @@ mod tests {
             template.lines().filter_map(|line| line.trim().strip_prefix("OPTIONS=")).map(served).collect();
         assert_eq!(ports, [vec![8554], vec![9554, 9888, 9889]]);
         for port in ports.concat() {
-            // That for RTSP has the nodes themselves for targets where there are no balancers.
+            // The RTSP target group points directly at the nodes when the stack has no balancers.
             let ports = [format!("Port: {port}"), format!("Port: !If [HasReaderBalancers, {port}, 8554]")];
             let named = template.lines().filter(|line| ports.iter().any(|port| port == line.trim())).count();
-            assert_eq!(named, 2, "a listener and its target group, for {port}");
+            assert_eq!(named, 2, "port {port} must appear in one listener and one target group");
         }
     }
 }

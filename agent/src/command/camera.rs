@@ -1,4 +1,4 @@
-//! `mtxfleet camera`: cameras that the fleet connects to.
+//! `mtxfleet camera` adds, lists and removes pulled cameras by editing the fleet settings.
 
 use anyhow::{Context as _, ensure};
 use mtxfleet_wire::SettingsView;
@@ -15,12 +15,13 @@ use crate::edge::mediamtx::camera;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Camera {
-    /// Have the fleet connect to a camera. Its password is asked for, or read from standard input.
+    /// Add a camera for the fleet to pull. Prompts for its password, or reads it from standard input.
     Add(Add),
-    /// Show the cameras that the fleet connects to.
+    /// List the cameras that the fleet pulls.
     List(AgentAccess),
-    /// Let go of a camera.
+    /// Stop pulling a camera.
     Remove {
+        /// Name of the camera.
         name: String,
         #[command(flatten)]
         access: AgentAccess,
@@ -29,11 +30,11 @@ pub enum Camera {
 
 #[derive(Debug, clap::Args)]
 pub struct Add {
-    /// What it is called in the fleet, such as site/gate.
+    /// Stream name of the camera in the fleet, such as site/gate.
     name: String,
-    /// Such as rtsp://viewer@10.1.1.20:554/stream1.
+    /// The camera's URL, such as rtsp://viewer@10.1.1.20:554/stream1.
     url: String,
-    /// It serves one connection at a time.
+    /// The camera accepts only one connection at a time.
     #[arg(long)]
     single_connection: bool,
     #[command(flatten)]
@@ -59,22 +60,23 @@ impl Add {
         let add = |now: &SettingsView, document: &mut DocumentMut| {
             ensure!(
                 !now.own.iter().any(|key| key.starts_with("cameras.file") || key.starts_with("cameras.redis")),
-                "this fleet has its cameras in an inventory of their own: [cameras] of agent.toml names it"
+                "this fleet reads its cameras from a separate inventory; add the camera to the source named \
+                 in [cameras] of agent.toml"
             );
             let cameras = tables(document, "camera")?;
-            ensure!(!has(cameras, &name), "{name} is there already; `mtxfleet camera remove {name}` first");
+            ensure!(!has(cameras, &name), "camera {name} already exists; run `mtxfleet camera remove {name}` first");
             cameras.push(entry.clone());
             Ok(())
         };
         let ((), who) = change(&api, &format!("camera {name} added"), add).await?;
-        say(format!("{answer}\n{name} is one of the fleet's cameras. {who}\n"))
+        say(format!("{answer}\nAdded camera {name}. {who}\n"))
     }
 
-    /// With the user of the URL, and a password that is asked for.
+    /// Builds the `[[camera]]` table. Takes the user from the URL, and prompts for the password if the URL has none.
     fn entry(&self) -> anyhow::Result<Table> {
         let mut url = Url::parse(&self.url)
-            .with_context(|| "that is no URL; write for example rtsp://viewer@10.1.1.20:554/stream1")?;
-        // A parsed URL does not tell an empty password from none.
+            .with_context(|| "invalid camera URL; use a form such as rtsp://viewer@10.1.1.20:554/stream1")?;
+        // `Url` does not distinguish an empty password from a missing one.
         let empty = self.url.contains(&format!("//{}:@", url.username())).then(String::new);
         let (user, given) = (decoded(url.username()), url.password().map(decoded).or(empty));
         _ = (url.set_username(""), url.set_password(None));
@@ -84,7 +86,7 @@ impl Add {
         if !user.is_empty() {
             let password = match given {
                 Some(password) => password,
-                None => asked_for(&format!("Password of {user} at {}: ", self.name))?,
+                None => asked_for(&format!("Password for {user} on {}: ", self.name))?,
             };
             entry["user"] = value(user);
             entry["password"] = value(password);
@@ -96,30 +98,30 @@ impl Add {
     }
 }
 
-/// Whether it delivers to this machine, in words.
+/// Connects to the camera from this machine and describes the result.
 async fn ask(entry: &Table) -> anyhow::Result<String> {
     let mut document = DocumentMut::new();
     tables(&mut document, "camera")?.push(entry.clone());
-    // The key makes hashes, of which nothing is kept.
+    // A dummy key is enough, because the hashes that it produces are discarded.
     let inventory = Inventory::of_settings(&document.to_string(), &ClusterKey::new([0; 32]))?;
     ensure!(inventory.problems.is_empty(), "{}", inventory.problems);
     let Some(found) = inventory.cameras.into_values().next() else { return Ok(String::new()) };
     Ok(match camera::ask(&found).await {
-        Ok(()) => "The camera answers as it should.".to_owned(),
-        Err(fault) => format!("The camera delivers nothing to this machine: {fault}. The fleet tries on."),
+        Ok(()) => "The camera is reachable.".to_owned(),
+        Err(fault) => format!("Cannot read the camera from this machine: {fault}. The fleet will keep retrying."),
     })
 }
 
-/// Without showing it.
+/// Prompts for a password with terminal echo disabled.
 fn asked_for(question: &str) -> anyhow::Result<String> {
     let stdin = std::io::stdin();
-    // Of what is no terminal there are none.
+    // This fails if standard input is not a terminal.
     let before = tcgetattr(&stdin).ok();
     if let Some(mut silent) = before.clone() {
         silent.local_modes.remove(LocalModes::ECHO);
         tcsetattr(&stdin, OptionalActions::Now, &silent)?;
     }
-    let password = input::password(question, "write it on standard input, or USER:@ in the URL for an empty one");
+    let password = input::password(question, "pass it on standard input, or put USER:@ in the URL for an empty password");
     if let Some(before) = &before {
         tcsetattr(&stdin, OptionalActions::Now, before)?;
         eprintln!();
@@ -127,9 +129,9 @@ fn asked_for(question: &str) -> anyhow::Result<String> {
     password
 }
 
-/// What stands for another character in a URL is that character.
+/// Percent-decodes one component of a URL.
 fn decoded(text: &str) -> String {
-    // A form's fields are written alike, but for the plus.
+    // Reuse the form decoder, after escaping the characters that are special only in forms.
     let field = text.replace('+', "%2B").replace('&', "%26").replace('=', "%3D");
     url::form_urlencoded::parse(field.as_bytes()).next().map(|(text, _)| text.into_owned()).unwrap_or_default()
 }
@@ -146,12 +148,12 @@ async fn list(api: &Api) -> anyhow::Result<()> {
 async fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
     let remove = |_: &SettingsView, document: &mut DocumentMut| {
         let cameras = tables(document, "camera")?;
-        ensure!(has(cameras, name), "there is no camera {name}; `mtxfleet camera list` has all");
+        ensure!(has(cameras, name), "there is no camera {name}; run `mtxfleet camera list` to see all cameras");
         cameras.retain(|camera| !is_named(camera, name));
         Ok(())
     };
     let ((), who) = change(api, &format!("camera {name} removed"), remove).await?;
-    say(format!("The fleet lets go of {name}. {who}\n"))
+    say(format!("Removed camera {name}. {who}\n"))
 }
 
 #[cfg(test)]
@@ -162,7 +164,7 @@ mod tests {
     fn a_password_in_the_url_is_not_asked_for_nor_is_an_empty_one() {
         for (login, password) in [("admin:a%23+b@c", "a#+b@c"), ("admin:", "")] {
             let (url, access) = (format!("rtsp://{login}@10.1.1.20/a"), AgentAccess { agent: None, token_file: None });
-            let entry = Add { name: "yard".to_owned(), url, single_connection: false, access }.entry().expect("whole");
+            let entry = Add { name: "yard".to_owned(), url, single_connection: false, access }.entry().expect("valid entry");
             let said = ["url", "user", "password"].map(|key| text(&entry, key));
             assert_eq!(said, ["rtsp://10.1.1.20/a", "admin", password].map(Some));
         }

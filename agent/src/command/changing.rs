@@ -1,4 +1,5 @@
-//! A change of the fleet's settings from the command line: read, changed, ordered, and waited for until all nodes have it.
+//! Helpers for commands that change the fleet settings. A change reads the current version, edits it, submits it, and
+//! waits until every node has applied it.
 
 use std::time::Duration;
 
@@ -9,16 +10,17 @@ use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
 use super::api::{Api, living};
 
-/// Others may change them at the same moment, and no more often than this.
+/// How many times a change is attempted when it conflicts with concurrent changes.
 const TRIES: usize = 8;
-/// A change is on 30 nodes within 5 s.
+/// How long to wait for all nodes to apply a change. A change reaches 30 nodes within 5 s.
 const HEARD_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Changes the text by `edit`, once more where somebody else was faster, and gives what that said, and who has it now.
+/// Applies `edit` to the fleet settings, and retries if a concurrent change comes first. Returns the result of `edit`
+/// and a sentence that says which nodes have applied the change.
 ///
 /// # Errors
-/// Those of `edit`, and all that is wrong with the text that it made.
+/// Fails if `edit` fails, or if the edited settings are invalid.
 pub async fn change<T>(
     api: &Api,
     why: &str,
@@ -35,21 +37,22 @@ pub async fn change<T>(
         let Some(made) = api.order_settings(&order).await? else { continue };
         match heard(api, &made.version).await? {
             Some(who) => return Ok((told, who)),
-            // Made at two nodes at the same moment, and the other one holds.
+            // A simultaneous change on another node won. The next attempt marks this version as resolved.
             None => settles.push(made.version),
         }
     }
-    bail!("others change the fleet's settings all the time; try again")
+    bail!("the fleet settings keep changing concurrently; try again")
 }
 
-/// Who has this version, in words; `None`: another one holds, and this one is lost.
+/// Waits for all nodes to apply `version`, and describes the outcome. Returns `None` if the version lost to a
+/// concurrent change.
 pub async fn heard(api: &Api, version: &SettingsId) -> anyhow::Result<Option<String>> {
     let until = Instant::now() + HEARD_WITHIN;
     loop {
         let fleet = api.fleet().await?;
-        // The change may have taken away the token that made it.
+        // Ignore errors, because the change may have revoked the token that this command uses.
         let history = api.settings_history().await.unwrap_or_default();
-        // It is in all that were made from it, too.
+        // A version that descends from this one also contains the change.
         let mut having = vec![version];
         for later in history.iter().rev() {
             if later.from.as_ref().is_some_and(|from| having.contains(&from)) {
@@ -61,40 +64,41 @@ pub async fn heard(api: &Api, version: &SettingsId) -> anyhow::Result<Option<Str
         }
         let lacking: Vec<String> = living(&fleet).filter_map(|member| lacking(member, &having)).collect();
         if lacking.is_empty() {
-            return Ok(Some(format!("In force on {} node(s).", living(&fleet).count())));
+            return Ok(Some(format!("In effect on {}.", super::output::counted(living(&fleet).count(), "node"))));
         }
         if Instant::now() >= until {
-            return Ok(Some(format!("Not in force yet on {}.", lacking.join(", "))));
+            return Ok(Some(format!("Not yet in effect on {}.", lacking.join(", "))));
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 
-/// Its name with the reason, where none of these is in force there.
+/// Returns the node's name and the reason, if none of `versions` is in effect on the node.
 fn lacking(member: &MemberView, versions: &[&SettingsId]) -> Option<String> {
     let why = match &member.settings {
-        None => "its agent is of an older release",
-        Some(settings) if settings.version.as_ref().is_none_or(|has| !versions.contains(&has)) => "has not heard of it",
-        Some(settings) if settings.refused => "its own agent.toml does not go with it: mtxfleet status",
-        Some(settings) if settings.unwritten => "its mediamtx.yml does not have it: mtxfleet status",
+        None => "its agent runs an older release",
+        Some(settings) if settings.version.as_ref().is_none_or(|has| !versions.contains(&has)) => "has not received the change",
+        Some(settings) if settings.refused => "the change conflicts with its agent.toml; see `mtxfleet status`",
+        Some(settings) if settings.unwritten => "its mediamtx.yml is not updated yet; see `mtxfleet status`",
         Some(_) => return None,
     };
     Some(format!("{} ({why})", member.node))
 }
 
-/// For the history.
+/// Returns `user@host`, which the settings history records as the author.
 pub fn me() -> String {
     let name = |key: &str| std::env::var(key).ok().filter(|name| !name.is_empty());
-    let user = name("SUDO_USER").or_else(|| name("USER")).unwrap_or_else(|| "somebody".to_owned());
+    let user = name("SUDO_USER").or_else(|| name("USER")).unwrap_or_else(|| "unknown".to_owned());
     format!("{user}@{}", sysinfo::System::host_name().unwrap_or_default())
 }
 
-/// The text, to be looked into or changed.
+/// Parses the settings text into an editable document.
 pub fn document(settings: &SettingsView) -> anyhow::Result<DocumentMut> {
-    settings.text.parse().context("the fleet's settings are no TOML")
+    settings.text.parse().context("the fleet settings are not valid TOML")
 }
 
-/// What stands under a key such as `access.user`, which may be nothing yet. Its sections are made where there are none.
+/// Returns the item at a dotted key such as `access.user`, creating any missing parent tables. The item itself may be
+/// empty.
 pub fn place<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&'a mut Item> {
     let (sections, name) = key.rsplit_once('.').unwrap_or(("", key));
     let mut table = document.as_table_mut();
@@ -102,18 +106,19 @@ pub fn place<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&'a
         let mut new = Table::new();
         new.set_implicit(true);
         let item = table.entry(section).or_insert(Item::Table(new));
-        table = item.as_table_mut().with_context(|| format!("write [{sections}] as a table of its own first"))?;
+        table = item.as_table_mut().with_context(|| format!("cannot edit [{sections}] because it is not a standard TOML table; rewrite it with `mtxfleet \
+         settings edit`"))?;
     }
     Ok(&mut table[name])
 }
 
-/// The tables `[[key]]`, made where there are none.
+/// Returns the `[[key]]` array of tables, creating it if necessary.
 pub fn tables<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&'a mut ArrayOfTables> {
     let item = place(document, key)?.or_insert(toml_edit::array());
-    item.as_array_of_tables_mut().with_context(|| format!("write {key} as tables of its own first"))
+    item.as_array_of_tables_mut().with_context(|| format!("cannot edit {key} because it is not a TOML array of tables; rewrite it with `mtxfleet settings edit`"))
 }
 
-/// What one of these, a user or a camera, has under a key.
+/// Returns the string value of `key` in a user or camera table.
 pub fn text<'a>(table: &'a Table, key: &str) -> Option<&'a str> {
     table.get(key)?.as_str()
 }
@@ -139,7 +144,8 @@ pub(super) mod tests {
     use crate::command::api::AgentAccess;
     use crate::edge::http::example;
 
-    /// The only agent of a fleet with these settings, whose MediaMTX is away; and the settings as they are changed.
+    /// Starts a mock agent for a one-node fleet whose MediaMTX is down. Returns its address and its current settings
+    /// text.
     pub async fn agent(text: &str) -> (AgentAccess, Arc<Mutex<String>>) {
         agent_reporting(text, false).await
     }
@@ -152,10 +158,10 @@ pub(super) mod tests {
         fleet.members[0].settings =
             Some(SettingsReport { version: Some(version.clone()), waits, ..Default::default() });
         let show = async move || {
-            Json(SettingsView { version: None, text: read.lock().expect("whole").clone(), own: Vec::new() })
+            Json(SettingsView { version: None, text: read.lock().expect("not poisoned").clone(), own: Vec::new() })
         };
         let change = async move |Json(SettingsOrder { text, by, why, from, .. })| {
-            *written.lock().expect("whole") = text;
+            *written.lock().expect("not poisoned") = text;
             Json(SettingsVersion { version, from, at: UnixMillis(1), by, why, lost: false })
         };
         let routes = Router::new()
@@ -172,7 +178,8 @@ pub(super) mod tests {
         AgentAccess { agent, token_file: None }
     }
 
-    /// What is said of version `2-a` by an agent that has these, the newest first, each with the one that it was made from.
+    /// Waits for the rollout of version `2-a` on a mock agent. `versions` is the agent's history as (version, parent)
+    /// pairs, newest first.
     async fn said(versions: &[(&str, &str)], of_history: StatusCode) -> Option<String> {
         let id = |name: &str| SettingsId::new(name).expect("valid");
         let version = |(version, from): &(&str, &str)| SettingsVersion {
@@ -189,19 +196,19 @@ pub(super) mod tests {
         let routes = Router::new()
             .route("/v1/fleet", get(async move || Json(fleet)))
             .route("/v1/settings/history", get(async move || (of_history, Json(history))));
-        heard(&Api::new(&serve(routes).await).expect("made"), &id("2-a")).await.expect("told")
+        heard(&Api::new(&serve(routes).await).expect("made"), &id("2-a")).await.expect("the agent responds")
     }
 
     #[tokio::test]
     async fn a_change_that_takes_away_the_token_that_made_it_is_done() {
         let said = said(&[("2-a", "1-a")], StatusCode::UNAUTHORIZED).await;
-        assert_eq!(said.as_deref(), Some("In force on 1 node(s)."));
+        assert_eq!(said.as_deref(), Some("In effect on 1 node."));
     }
 
     #[tokio::test]
     async fn a_change_is_in_force_where_a_later_one_that_was_made_from_it_is() {
         let said = said(&[("4-b", "3-b"), ("3-b", "2-a"), ("2-a", "1-a")], StatusCode::OK).await;
-        assert_eq!(said.as_deref(), Some("In force on 1 node(s)."));
+        assert_eq!(said.as_deref(), Some("In effect on 1 node."));
     }
 
     #[tokio::test]

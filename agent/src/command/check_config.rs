@@ -1,4 +1,4 @@
-//! `mtxfleet check-config`: all errors at once.
+//! `mtxfleet check-config` validates a configuration file and the files that it names, and reports all errors together.
 
 use std::path::PathBuf;
 
@@ -11,6 +11,7 @@ use crate::edge::server_file::compose;
 
 #[derive(Debug, clap::Args)]
 pub struct CheckConfig {
+    /// The configuration file to check.
     file: PathBuf,
 }
 
@@ -25,7 +26,7 @@ impl CheckConfig {
             let shown = file.display().to_string();
             let text = std::fs::read(file)
                 .and_then(text_of)
-                .with_context(|| format!("{shown}: cameras.file cannot be read"))?;
+                .with_context(|| format!("cannot read {shown} (cameras.file)"))?;
             let inventory = Inventory::parse(&text, &shown, &config.cluster.key)?;
             if !inventory.problems.is_empty() {
                 return Err(inventory.problems.into());
@@ -33,7 +34,8 @@ impl CheckConfig {
             for note in inventory.notes() {
                 say(format!("note: {note}\n"))?;
             }
-            say(format!("{shown} is good: {} cameras, inventory {}\n", inventory.cameras.len(), inventory.hash))?;
+            let cameras = super::output::counted(inventory.cameras.len(), "camera");
+            say(format!("{shown} is valid: {cameras}, inventory {}\n", inventory.hash))?;
         }
         if config.mediamtx.rendered.own_settings.is_some() {
             for line in compose(&config)?.told {
@@ -47,18 +49,18 @@ impl CheckConfig {
     }
 }
 
-/// The last line, by which one goes.
+/// Returns the overall result, which is printed as the last line.
 fn judged(config: &Config) -> String {
     let node = format!("{} node {} of fleet {}", config.node.role, config.node.id, config.cluster.name);
     if !config.mixed_families(None).is_empty() {
-        return format!("can be read, but others will not reach {node}, or it them: correct the addresses noted above");
+        return format!("parses, but {node} and its peers cannot reach each other; correct the addresses noted above");
     }
     let orchestrates = match (config.orchestrator.enabled, config.orchestrator.dry_run) {
-        (false, _) => "reports and drains only",
-        (true, true) => "stands for orchestrator, as a dry run",
-        (true, false) => "stands for orchestrator",
+        (false, _) => "does not take part in autoscaling",
+        (true, true) => "is an orchestrator candidate in dry-run mode",
+        (true, false) => "is an orchestrator candidate",
     };
-    format!("is good: {node}, which {orchestrates}")
+    format!("is valid: {node}, which {orchestrates}")
 }
 
 #[cfg(test)]
@@ -73,9 +75,9 @@ mod tests {
                  cluster.key = \"{}\"\ngossip.listen = \"0.0.0.0:7946\"\n",
                 "0f".repeat(32)
             );
-            super::judged(&Config::parse(&text, "agent.toml").expect("it can be read"))
+            super::judged(&Config::parse(&text, "agent.toml").expect("the file parses"))
         };
-        assert_eq!(judged("10.0.0.7"), "is good: ingestion node a of fleet a, which reports and drains only");
-        assert!(judged("2001:db8::7").starts_with("can be read, but others will not reach ingestion node a"));
+        assert_eq!(judged("10.0.0.7"), "is valid: ingestion node a of fleet a, which does not take part in autoscaling");
+        assert!(judged("2001:db8::7").starts_with("parses, but ingestion node a"));
     }
 }

@@ -1,4 +1,5 @@
-//! `mtxfleet close`: from a fleet in which anybody gets in to one in which nobody does without a login.
+//! `mtxfleet close` makes an open fleet require authentication. It first lists the clients that would be unable to
+//! reconnect.
 
 use std::io::IsTerminal as _;
 
@@ -14,10 +15,10 @@ use super::output::say;
 use super::table::Table;
 use super::user::is_open;
 
-/// First names those who are connected now and have no login. They stay connected, and do not get in again.
+/// First lists the connected clients that have no valid credentials. They stay connected, but cannot reconnect.
 #[derive(Debug, clap::Args)]
 pub struct Close {
-    /// Close it whoever is named.
+    /// Do not ask for confirmation, even if unauthenticated clients are connected.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -30,14 +31,15 @@ impl Close {
         let now = api.settings(None).await?;
         let was_open = is_open(&now, &document(&now)?)?;
         let left = strangers(&api).await?;
-        let shown = if left.is_empty() { "Everybody who is connected has a login.\n" } else { &left };
+        let shown = if left.is_empty() { "All connected clients are authenticated.\n" } else { &left };
         if !was_open {
-            return say(format!("The fleet is closed.\n{shown}"));
+            return say(format!("The fleet already requires authentication.\n{shown}"));
         }
         say(shown)?;
         if !self.yes && !left.is_empty() && !confirmed()? {
             return Err(Exit::Refused.with(
-                "nothing is changed; `mtxfleet user add` makes logins, and --yes closes the fleet without them",
+                "nothing was changed; create credentials with `mtxfleet user add`, or pass --yes to require \
+                 authentication anyway",
             ));
         }
         let close = |now: &SettingsView, document: &mut DocumentMut| {
@@ -48,25 +50,26 @@ impl Close {
             document["access"]["open"] = value(false);
             Ok(())
         };
-        let ((), who) = change(&api, "the fleet is closed", close).await?;
+        let ((), who) = change(&api, "authentication required", close).await?;
         let until =
-            if left.is_empty() { "" } else { " `mtxfleet status` names those without a login until none is left." };
-        say(format!("Nobody gets in any more without a login. {who}{until}\n"))
+            if left.is_empty() { "" } else { " `mtxfleet status` lists the unauthenticated clients until they have all disconnected." };
+        say(format!("New connections now require authentication. {who}{until}\n"))
     }
 }
 
-/// Those of all nodes in words, and each node that does not say who is connected; empty where there is neither.
+/// Returns a table of the unauthenticated clients on all nodes, followed by the nodes that could not be queried. The
+/// text is empty if there are neither.
 async fn strangers(api: &Api) -> anyhow::Result<String> {
-    let mut table = Table::new(&["STREAM", "DOES", "FROM", "BY", "AT", "LOGIN"]);
+    let mut table = Table::new(&["STREAM", "ACTION", "ADDRESS", "PROTOCOL", "NODE", "USER"]);
     let (mut heading, mut silent) = (None, String::new());
     let ask = async |agent: Api| agent.with_token::<Vec<StrangerView>>(Method::GET, "/v1/strangers").await;
     for (node, answer) in api.ask_all(ask).await? {
-        let here = answer.inspect_err(|error| silent += &format!("{node} does not say who is connected: {error:#}\n"));
+        let here = answer.inspect_err(|error| silent += &format!("cannot list the clients of {node}: {error:#}\n"));
         for StrangerView { stream, publishes, address, protocol, user } in here.unwrap_or_default() {
             let does = if publishes { "publishes" } else { "watches" };
             let login = if user.is_empty() { "none".to_owned() } else { user };
             table.row(vec![stream, does.to_owned(), address, protocol, node.to_string(), login]);
-            heading = Some("These are connected, and get in no more once the fleet is closed:");
+            heading = Some("These clients are connected now, but cannot reconnect once authentication is required:");
         }
     }
     Ok(heading.map(|heading| format!("{heading}\n\n{table}\n")).unwrap_or_default() + &silent)
@@ -74,7 +77,7 @@ async fn strangers(api: &Api) -> anyhow::Result<String> {
 
 fn confirmed() -> anyhow::Result<bool> {
     let is_yes = |line: String| line.trim().eq_ignore_ascii_case("y");
-    Ok(std::io::stdin().is_terminal() && input::answer("Close the fleet? [y/N] ")?.is_some_and(is_yes))
+    Ok(std::io::stdin().is_terminal() && input::answer("Require authentication? [y/N] ")?.is_some_and(is_yes))
 }
 
 #[cfg(test)]
@@ -85,9 +88,9 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_does_not_say_who_is_connected_keeps_no_fleet_open() {
         let (access, text) = agent("").await;
-        let said = strangers(&Api::new(&access).expect("made")).await.expect("told");
-        assert!(said.starts_with("d1 does not say who is connected: "), "{said}");
+        let said = strangers(&Api::new(&access).expect("made")).await.expect("the fleet is listed");
+        assert!(said.starts_with("cannot list the clients of d1: "), "{said}");
         Close { yes: true, access }.run().await.expect("closed");
-        assert_eq!(*text.lock().expect("whole"), "[access]\nopen = false\n");
+        assert_eq!(*text.lock().expect("not poisoned"), "[access]\nopen = false\n");
     }
 }

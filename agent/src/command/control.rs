@@ -1,4 +1,5 @@
-//! `mtxfleet pause | resume | renew | protect | unprotect`: what operators decide over the orchestrators' heads.
+//! `mtxfleet pause`, `resume`, `renew`, `protect` and `unprotect`: the commands with which an operator overrides the
+//! orchestrators.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,7 @@ use reqwest::Method;
 use super::api::{AgentAccess, Api, OfNode};
 use super::output::{say, say_json, tell};
 
-/// `ingestion` or `distribution`, as an argument.
+/// Parses a role argument: `ingestion` or `distribution`.
 pub(super) fn role() -> impl clap::builder::TypedValueParser<Value = Role> {
     use clap::builder::TypedValueParser as _;
     PossibleValuesParser::new(["ingestion", "distribution"]).map(|text| match text.as_str() {
@@ -19,15 +20,16 @@ pub(super) fn role() -> impl clap::builder::TypedValueParser<Value = Role> {
     })
 }
 
-/// Flags of a command that orders something of one role.
+/// Flags of a command that acts on one role.
 #[derive(Debug, clap::Args)]
 pub struct OfRole {
+    /// The role whose orchestrator to control.
     #[arg(value_parser = role())]
     role: Role,
-    /// For the record.
+    /// Reason to record with the change.
     #[arg(long, default_value = "")]
     reason: String,
-    /// The API's JSON instead of words.
+    /// Print the API's JSON response instead of text.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -35,16 +37,16 @@ pub struct OfRole {
 }
 
 pub async fn pause(flags: OfRole) -> anyhow::Result<()> {
-    let ends = format!("`mtxfleet resume {}` ends it", flags.role);
-    let words = format!("is paused: nothing is begun or cancelled, drains under way go on; {ends}");
+    let ends = format!("Run `mtxfleet resume {}` to resume.", flags.role);
+    let words = format!("autoscaling is paused. No new actions start, and drains in progress continue. {ends}");
     order_of_role(flags, "/v1/pause", &words).await
 }
 
 pub async fn resume(flags: OfRole) -> anyhow::Result<()> {
-    order_of_role(flags, "/v1/resume", "is orchestrated again").await
+    order_of_role(flags, "/v1/resume", "autoscaling has resumed.").await
 }
 
-/// `words`: what is said of the role afterwards.
+/// Sends the request, then prints the role followed by `message`.
 async fn order_of_role(OfRole { role, reason, json, access }: OfRole, path: &str, words: &str) -> anyhow::Result<()> {
     let control: Control = Api::new(&access)?.order(path, &ControlOrder { role, why: reason }).await?;
     tell(json, &control, format!("{role} {words}\n"))
@@ -52,23 +54,23 @@ async fn order_of_role(OfRole { role, reason, json, access }: OfRole, path: &str
 
 #[derive(Debug, clap::Args)]
 pub struct Renew {
-    /// Of one role only.
+    /// Replace instances of this role only [default: both roles].
     #[arg(value_parser = role())]
     role: Option<Role>,
-    /// The new image, such as ami-0abc: machines of others go, also those that start later, from a warm pool say [default: all
-    /// that are there now go].
+    /// The new image, such as ami-0abc. Every instance with a different image is replaced, including any that start
+    /// later, for example from a warm pool [default: replace all current instances].
     #[arg(long, conflicts_with_all = ["stop", "go_on"])]
     image: Option<ImageId>,
-    /// Replace no more of them; one that drains already still goes.
+    /// Stop replacing instances. An instance that is already draining is still replaced.
     #[arg(long, conflicts_with = "go_on")]
     stop: bool,
-    /// After --stop: replace those that are left.
+    /// Resume after --stop and replace the remaining instances.
     #[arg(long = "continue")]
     go_on: bool,
-    /// For the record.
+    /// Reason to record with the change.
     #[arg(long, default_value = "")]
     reason: String,
-    /// The API's JSON instead of words; without a role, by role.
+    /// Print the API's JSON response instead of text. Without a role, the output is keyed by role.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -87,7 +89,7 @@ impl Renew {
             Some(role) => BTreeSet::from([role]),
             None => launched(&api.fleet().await?),
         };
-        ensure!(!roles.is_empty(), "no cloud has launched a machine of this fleet, so none would launch another");
+        ensure!(!roles.is_empty(), "no node in this fleet is a cloud instance, so there is nothing to replace");
         let mut orders = BTreeMap::new();
         for role in roles {
             let order = RenewalOrder { role, step, image: self.image.clone(), why: self.reason.clone() };
@@ -101,27 +103,27 @@ impl Renew {
         }
         let roles = orders.keys().map(|role| role.as_str()).collect::<Vec<_>>().join(" and ");
         let role = self.role.map(|role| format!(" {role}")).unwrap_or_default();
-        let which = self.image.map(|image| format!(" that are not of {image}")).unwrap_or_default();
+        let which = self.image.map(|image| format!(" that do not run {image}")).unwrap_or_default();
         say(match step {
             RenewalStep::Stop => {
-                format!("no more machines of {roles} are replaced; `mtxfleet renew{role} --continue` goes on\n")
+                format!("Stopped replacing {roles} instances. Run `mtxfleet renew{role} --continue` to resume.\n")
             }
             _ => format!(
-                "all machines of {roles}{which} are replaced, one at a time; `mtxfleet decisions` says how many are left, and \
-                 `mtxfleet renew{role} --stop` ends it\n"
+                "Replacing all {roles} instances{which}, one at a time. Run `mtxfleet decisions` to see \
+                 progress, or `mtxfleet renew{role} --stop` to stop.\n"
             ),
         })
     }
 }
 
-/// Roles of which a cloud launched machines.
+/// Returns the roles that have at least one cloud instance.
 fn launched(fleet: &FleetView) -> BTreeSet<Role> {
     let facts = fleet.members.iter().filter_map(|member| member.facts.as_ref());
     facts.filter(|facts| facts.instance.is_some()).map(|facts| facts.role).collect()
 }
 
 pub async fn protect(flags: OfNode) -> anyhow::Result<()> {
-    order_protection(flags, Method::POST, "is protected: no plan drains it; an operator still can").await
+    order_protection(flags, Method::POST, "is protected: autoscaling will not drain it, but an operator still can").await
 }
 
 pub async fn unprotect(flags: OfNode) -> anyhow::Result<()> {

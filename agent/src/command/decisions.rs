@@ -1,4 +1,4 @@
-//! `mtxfleet decisions`: what the orchestrators decided and why, "nothing" too.
+//! `mtxfleet decisions` prints what the orchestrators decided and why, including decisions to do nothing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,28 +11,28 @@ use super::api::{AgentAccess, Api};
 use super::output::{say, say_json};
 use super::table::Table;
 
-/// Between two looks of `--follow`.
+/// How often `--follow` polls for new decisions.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub struct Decisions {
-    /// Of one orchestrator only.
+    /// Show only the orchestrator of this role.
     #[arg(long, value_parser = super::control::role())]
     role: Option<Role>,
-    /// At most so many of each orchestrator, the newest.
+    /// Number of recent decisions to show per orchestrator.
     #[arg(long, default_value_t = 20)]
     last: usize,
-    /// Stay, and show each new one as it is made.
+    /// Keep running and print each new decision.
     #[arg(long)]
     follow: bool,
-    /// The API's JSON instead of a table; with --follow, one decision a line.
+    /// Print the API's JSON response instead of a table. With --follow, print one decision per line.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     access: AgentAccess,
 }
 
-/// Tells one decision from another.
+/// Identifies a decision by its term, orchestrator node and sequence number.
 type Key = (Option<u64>, NodeId, u64);
 
 fn key(view: &DecisionView) -> Key {
@@ -52,11 +52,11 @@ impl Decisions {
         if self.follow { self.go_on(&api, all.iter().flatten().map(key).collect()).await } else { Ok(()) }
     }
 
-    /// Shows each new one, until it is stopped.
+    /// Prints new decisions until the command is interrupted.
     async fn go_on(&self, api: &Api, mut known: BTreeSet<Key>) -> anyhow::Result<()> {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            // An agent that is restarted is there again in a moment.
+            // Ignore errors, because the agent may be restarting.
             let Ok((_, all)) = self.look(api).await else { continue };
             let new = by_time(all.into_iter().flatten().filter(|view| known.insert(key(view))));
             if !new.is_empty() {
@@ -65,13 +65,14 @@ impl Decisions {
         }
     }
 
-    /// The decisions of each. An orchestrator knows more of its own decisions than the others do, so it is asked itself where it answers.
+    /// Returns each orchestrator and its decisions. Queries the leader directly if it is reachable, because it keeps a
+    /// longer history than it gossips.
     async fn look(&self, api: &Api) -> anyhow::Result<(Vec<OrchestratorView>, Vec<Vec<DecisionView>>)> {
         let mut orchestrators: Vec<OrchestratorView> = api.get("/v1/orchestrators").await?;
         orchestrators.retain(|view| self.role.is_none_or(|role| role == view.role));
         let mut all = Vec::new();
         for view in &orchestrators {
-            // The newest last.
+            // The API returns decisions oldest first.
             let path = format!("/v1/decisions?role={}", view.role);
             let of_leader = async {
                 let leader = view.leader.as_ref().filter(|_| view.standing != StandingView::Acting)?;
@@ -92,7 +93,7 @@ fn by_time(decisions: impl Iterator<Item = DecisionView>) -> Vec<DecisionView> {
     decisions
 }
 
-/// JSON, one a line.
+/// Formats the decisions as JSON, one per line.
 fn lines(decisions: &[DecisionView]) -> serde_json::Result<String> {
     decisions.iter().map(|view| Ok(serde_json::to_string(view)? + "\n")).collect()
 }
@@ -103,23 +104,23 @@ fn render(orchestrators: &[OrchestratorView], decisions: &[DecisionView]) -> Str
     text + &table(decisions, true)
 }
 
-/// Who decides, and what it wants.
+/// Returns one line that names the orchestrator, its mode and its current plan.
 fn heading(view: &OrchestratorView) -> String {
     let who = match (&view.leader, view.epoch) {
-        (Some(leader), Some(epoch)) => format!("{leader} orchestrates, in term {epoch}"),
-        (Some(leader), None) => format!("{leader} lets the cluster grow while Redis is away"),
-        (None, _) if view.off => "sizing is off".to_owned(),
-        (None, _) if view.why.is_empty() => "nobody orchestrates".to_owned(),
-        (None, _) => format!("nobody orchestrates, as far as this agent knows ({})", view.why),
+        (Some(leader), Some(epoch)) => format!("{leader} is the orchestrator (term {epoch})"),
+        (Some(leader), None) => format!("{leader} can only add nodes while Redis is unreachable"),
+        (None, _) if view.off => "autoscaling is off".to_owned(),
+        (None, _) if view.why.is_empty() => "no orchestrator is elected".to_owned(),
+        (None, _) => format!("this agent knows of no orchestrator ({})", view.why),
     };
-    let dry = if view.dry_run { "; a dry run: nothing is done" } else { "" };
+    let dry = if view.dry_run { "; dry run, no actions are taken" } else { "" };
     let paused = view.paused.as_ref().map(|control| {
         let why = if control.why.is_empty() { String::new() } else { format!(" ({})", control.why) };
-        format!("; paused through {}{why}", control.by)
+        format!("; paused via {}{why}", control.by)
     });
     let plan = view.plan.as_ref().map(|plan| {
         let drains = if plan.drains.is_empty() { String::new() } else { format!(", drains {}", named(&plan.drains)) };
-        format!("; plan {}: {} node(s){drains}", plan.id, plan.size)
+        format!("; plan {}: {}{drains}", plan.id, super::output::counted(plan.size, "node"))
     });
     format!("{}: {who}{dry}{}{}\n", view.role, paused.unwrap_or_default(), plan.unwrap_or_default())
 }
@@ -140,8 +141,10 @@ fn row(view: &DecisionView) -> Vec<String> {
     let outcome = match view.outcome {
         OutcomeView::Nothing => "nothing".to_owned(),
         OutcomeView::Grow { cancel: 0, launch } => format!("grow by {launch}"),
-        OutcomeView::Grow { cancel, launch: 0 } => format!("cancel {cancel} drain(s)"),
-        OutcomeView::Grow { cancel, launch } => format!("cancel {cancel} drain(s), grow by {launch}"),
+        OutcomeView::Grow { cancel, launch: 0 } => format!("cancel {}", super::output::counted(cancel, "drain")),
+        OutcomeView::Grow { cancel, launch } => {
+            format!("cancel {}, grow by {launch}", super::output::counted(cancel, "drain"))
+        }
         OutcomeView::Shrink { drain } => format!("drain {drain}"),
     };
     let only = match view.effect {
@@ -175,7 +178,7 @@ fn named(drains: &[PlannedDrain]) -> String {
     drains.iter().map(|drain| format!("{} ({})", drain.node, drain.why)).collect::<Vec<_>>().join(", ")
 }
 
-/// `18:20:01`.
+/// Formats the UTC time of day, such as `18:20:01`.
 fn clock(at: UnixMillis) -> String {
     let seconds = at.0 / 1_000 % 86_400;
     format!("{:02}:{:02}:{:02}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
@@ -201,14 +204,14 @@ mod tests {
             rule: "window".into(),
             wanted: 2,
             inputs: InputsView { serving: 4, draining: 1, ..InputsView::default() },
-            reasons: vec!["the window down lasts 539 s yet".into(), "12 readers ask for 1 node(s)".into()],
+            reasons: vec!["scale-in window has 539 s left".into(), "12 readers need 1 node".into()],
             victims: Vec::new(),
         }
     }
 
     #[test]
     fn a_table_says_why_nothing_is_done_and_for_how_long_already() {
-        let victims = vec![PlannedDrain { node: decision().by, why: "the fewest have to move: 2".into() }];
+        let victims = vec![PlannedDrain { node: decision().by, why: "fewest clients to move: 2".into() }];
         let shrink = DecisionView {
             outcome: OutcomeView::Shrink { drain: 1 },
             effect: DecisionEffect::DryRun,
@@ -219,8 +222,8 @@ mod tests {
         };
         let expected = "\
 TIME (UTC)  ROLE          OUTCOME            RULE    NODES                  WANTED  WHY
-01:01:01    distribution  nothing            window  4 serving, 1 draining  2       the window down lasts 539 s yet; 12 readers ask for 1 node(s) [122 times since 01:00:00]
-01:01:01    distribution  drain 1 (dry run)  load    4 serving, 1 draining  2       dist-2 (the fewest have to move: 2); the window down lasts 539 s yet; 12 readers ask for 1 node(s)
+01:01:01    distribution  nothing            window  4 serving, 1 draining  2       scale-in window has 539 s left; 12 readers need 1 node [122 times since 01:00:00]
+01:01:01    distribution  drain 1 (dry run)  load    4 serving, 1 draining  2       dist-2 (fewest clients to move: 2); scale-in window has 539 s left; 12 readers need 1 node
 ";
         assert_eq!(table(&[decision(), shrink], true), expected);
         assert!(table(&[], true).contains("none yet"));
@@ -248,7 +251,8 @@ TIME (UTC)  ROLE          OUTCOME            RULE    NODES                  WANT
             decisions: Vec::new(),
         };
         let text =
-            "distribution: dist-2 orchestrates, in term 7; plan 7.3: 3 node(s), drains dist-2 (it is not healthy)\n";
+            "distribution: dist-2 is the orchestrator (term 7); plan 7.3: 3 nodes, drains dist-2 (it is not \
+             healthy)\n";
         assert_eq!(heading(&view), text);
         view.plan = None;
         view.dry_run = true;
@@ -261,10 +265,11 @@ TIME (UTC)  ROLE          OUTCOME            RULE    NODES                  WANT
             at: UnixMillis(0),
             renewal: None,
         });
-        let text = "distribution: dist-2 orchestrates, in term 7; a dry run: nothing is done; paused through dist-2 (load test)\n";
+        let text = "distribution: dist-2 is the orchestrator (term 7); dry run, no actions are taken; paused via \
+         dist-2 (load test)\n";
         assert_eq!(heading(&view), text);
         view = OrchestratorView { leader: None, epoch: None, dry_run: false, paused: None, ..view };
-        assert_eq!(heading(&view), "distribution: nobody orchestrates\n");
-        assert_eq!(heading(&OrchestratorView { off: true, ..view }), "distribution: sizing is off\n");
+        assert_eq!(heading(&view), "distribution: no orchestrator is elected\n");
+        assert_eq!(heading(&OrchestratorView { off: true, ..view }), "distribution: autoscaling is off\n");
     }
 }

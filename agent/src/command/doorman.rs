@@ -1,4 +1,5 @@
-//! `mtxfleet doorman`: answers MediaMTX while the agent is away.
+//! `mtxfleet doorman` runs the authentication fallback. It shares the agent's authentication port, so that MediaMTX can
+//! still authenticate clients while the agent is down.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,12 +16,12 @@ use crate::edge::systemd::Systemd;
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Where a login server or tokens (JWT) say who may come, MediaMTX asks the agent about each. This answers
-/// as the agent does, beside it and at the same address, so that a restart of either locks nobody out. SIGHUP makes it read the
-/// configuration again.
+/// With an authentication server or JSON Web Tokens, MediaMTX asks the agent to authenticate each client. This service
+/// answers the same requests on the same address, so that restarting either process does not lock clients out. SIGHUP
+/// reloads the configuration.
 #[derive(Debug, clap::Args)]
 pub struct Doorman {
-    /// The agent's configuration, a TOML file.
+    /// Path to the agent's TOML configuration file.
     #[arg(long, default_value = "/etc/mtxfleet/agent.toml")]
     config: PathBuf,
 }
@@ -34,7 +35,8 @@ impl Doorman {
     }
 }
 
-/// Until it is told to stop; not at all where nobody asks.
+/// Serves authentication requests until a stop signal arrives. Returns immediately if MediaMTX does not use HTTP
+/// authentication.
 async fn answer(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Result<()> {
     let mut hangup = signal(SignalKind::hangup())?;
     let mut stop = std::pin::pin!(stop_signal()?);
@@ -43,18 +45,19 @@ async fn answer(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Res
         systemd.say_ready();
     }
     if logins.servers.is_empty() {
-        tracing::info!("MediaMTX asks nobody: there is neither http nor jwks in [access], and this is not needed");
+        tracing::info!("the authentication fallback is not needed, because neither access.http nor access.jwks is set; exiting");
         return Ok(());
     }
     let addresses: Vec<_> = logins.servers.iter().map(DoormanServer::address).collect();
-    tracing::info!(?addresses, "doorman started");
+    tracing::info!(?addresses, "authentication fallback started");
     let next_end = |config: &Config| config.access.as_ref().and_then(|access| access.next_end);
     let mut ends = next_end(&config);
-    // The agent writes there which settings the fleet has; and `mtxfleet reload` tells nobody but the agent of its own file.
+    // Watch both files for changes. The agent saves the fleet settings to the first, and `mtxfleet reload` notifies
+    // only the agent.
     let settings = config.node.state_dir.join(disk::FILE);
     let written = || [&*settings, file].map(|file| std::fs::metadata(file).and_then(|file| file.modified()).ok());
     let (mut known, mut looks) = (written(), tokio::time::interval(LOOK_EVERY));
-    // It is tried again at each look: a file that it names may come later.
+    // A rejected configuration is retried on every tick, because a file that it names may appear later.
     let mut is_refused = false;
     loop {
         tokio::select! {
@@ -77,10 +80,10 @@ async fn answer(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Res
             Ok(new) => {
                 (ends, is_refused) = (next_end(&new), false);
                 set_level(&new.log.level);
-                tracing::info!("configuration read again");
+                tracing::info!("configuration reloaded");
             }
             Err(_) if std::mem::replace(&mut is_refused, true) => {}
-            Err(errors) => tracing::error!("the configuration is refused, and the users stay:\n{errors:#}"),
+            Err(errors) => tracing::error!("the new configuration is invalid; keeping the current users:\n{errors:#}"),
         }
     }
     logins.leave().await;
@@ -112,20 +115,20 @@ mod tests {
     #[tokio::test]
     async fn it_ends_well_where_mediamtx_asks_nobody() {
         tls::install_crypto();
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let file = folder.path().join("agent.toml");
         for access in ["", USER] {
             let config = write(&file, access);
             let ended = tokio::time::timeout(Duration::from_secs(20), answer(&file, config, Box::new(|_| {}))).await;
-            ended.expect("it does not stay").expect("systemd would start it again");
+            ended.expect("the command exits").expect("an error would make systemd restart the service");
         }
     }
 
-    /// Its file changes once nobody is connected, which may take days.
+    /// MediaMTX's file is only rewritten once no client is connected, which may take days.
     #[tokio::test]
     async fn a_mediamtx_that_still_asks_is_answered_by_what_the_configuration_says_now() {
         tls::install_crypto();
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let file = folder.path().join("agent.toml");
         let elsewhere = format!("[access]\nhttp = \"http://127.0.0.1:1/\"\ndoorman = \"{}\"\n", free_address());
         for (access, lets_anybody) in [("", true), (USER, false), (&elsewhere, false)] {
@@ -155,11 +158,11 @@ mod tests {
         }
     }
 
-    /// `mtxfleet reload` tells the agent alone.
+    /// `mtxfleet reload` notifies only the agent, so this process must notice the change itself.
     #[tokio::test]
     async fn a_next_key_is_taken_without_a_signal_also_where_its_file_comes_later() {
         tls::install_crypto();
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let (file, asked) = (folder.path().join("agent.toml"), free_address());
         let config = write(&file, &format!("[access]\nhttp = \"http://127.0.0.1:1/\"\ndoorman = \"{asked}\"\n"));
         let until_let_in = async |key: u8| {
@@ -181,7 +184,7 @@ mod tests {
         };
         tokio::select! {
             ended = answer(&file, config, Box::new(|_| {})) => panic!("{ended:?}"),
-            done = tokio::time::timeout(Duration::from_secs(20), replaced) => done.expect("the new key is good"),
+            done = tokio::time::timeout(Duration::from_secs(20), replaced) => done.expect("the new key is accepted"),
         }
     }
 }

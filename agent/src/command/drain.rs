@@ -1,4 +1,4 @@
-//! `mtxfleet drain`: take a node out of service, in five phases.
+//! `mtxfleet drain` asks a node to drain, and can preview the drain or follow its five phases.
 
 use std::time::Duration;
 
@@ -10,36 +10,37 @@ use mtxfleet_wire::{
 
 use super::api::{AGENT_AWAY, AgentAccess, Api, LOOK_EVERY, wait_for};
 use super::exit::Exit;
-use super::output::{say, say_json, tell};
+use super::output::{counted, say, say_json, tell};
 use crate::config::units;
 
-/// Looks between two lines that differ in figures only: 5 s.
+/// A progress line in which only numbers changed is printed again after this many polls (5 s).
 const FIGURES_EVERY: u32 = 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Drain {
-    /// The node; without it, the one whose agent is asked.
+    /// The node to drain [default: the node of the agent that is contacted].
     node: Option<NodeId>,
-    /// Begin also where the rules refuse: too few nodes left, or Redis away.
+    /// Drain even if too few nodes would remain or Redis is unreachable.
     #[arg(long)]
     force: bool,
-    /// Keep its machine, drained, until `mtxfleet undrain`: an instance of a cloud else ends itself. Also in a drain that is under
-    /// way.
+    /// Keep the drained machine until `mtxfleet undrain`. Otherwise a cloud instance terminates itself. Also applies to
+    /// a drain in progress.
     #[arg(long)]
     keep: bool,
-    /// Its machine is gone after so long, such as 30s: the drain is made to fit, workers first. Also one that is under way.
+    /// Finish within this time, such as 30s, because the machine is about to go down. Workers move first. Also applies
+    /// to a drain in progress.
     #[arg(long, value_name = "TIME", value_parser = units::duration)]
     within: Option<Duration>,
-    /// Say whether it would be admitted, who would move and who be cut, and do nothing.
+    /// Show whether the drain would be allowed and which clients would move or be disconnected, without draining.
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
-    /// Stay until it has ended, and show the phases; also of a drain that is under way.
+    /// Show each phase and wait until the drain ends. Also attaches to a drain in progress.
     #[arg(long)]
     wait: bool,
-    /// The API's JSON instead of words: what was begun, or with --wait how it ended.
+    /// Print JSON instead of text: the started drain, or its result with --wait.
     #[arg(long)]
     json: bool,
-    /// For the record.
+    /// Reason to record with the drain.
     #[arg(long, default_value = "ordered by hand")]
     reason: String,
     #[command(flatten)]
@@ -51,18 +52,18 @@ impl Drain {
         let node = Api::new(&self.access)?.of_node(self.node.as_ref()).await?;
         let (force, keep, dry_run, reason) = (self.force, self.keep, self.dry_run, self.reason);
         let within_seconds = self.within.map(|within| within.as_secs().try_into().unwrap_or(u32::MAX));
-        let mut what = "has begun";
+        let mut what = "has started";
         let order = DrainOrder { force, keep, reason, dry_run, within_seconds, ..DrainOrder::default() };
         let view = match node.order_drain(&order).await? {
             Ok(view) => view,
-            // Its deadline and its machine are as was ordered now.
+            // The agent has applied the new deadline and `keep` flag to the drain in progress.
             Err(DrainRefusal::AlreadyDraining { drain })
                 if self.wait || !dry_run && (keep || within_seconds.is_some()) =>
             {
-                what = "is under way";
+                what = "is already in progress";
                 join(&node, &drain).await?
             }
-            Err(refusal) => return refused("not drained", &refusal, self.json),
+            Err(refusal) => return refused("cannot drain", &refusal, self.json),
         };
         let begun = format!("drain {} of {} {what}\n", view.drain, view.node);
         if !self.wait {
@@ -75,13 +76,13 @@ impl Drain {
     }
 }
 
-/// The drain that is under way.
+/// Returns the state of the drain that is already in progress.
 pub(super) async fn join(node: &Api, drain: &DrainId) -> anyhow::Result<DrainView> {
     let under_way = node.drain().await?.filter(|view| view.drain == *drain);
-    under_way.ok_or_else(|| Exit::Busy.with(format!("drain {drain} is not admitted yet; ask again")))
+    under_way.ok_or_else(|| Exit::Busy.with(format!("drain {drain} is still waiting for admission; try again")))
 }
 
-/// Nothing was changed.
+/// Reports a refused request. Always returns an error with the exit code [`Exit::Refused`].
 pub fn refused(what: &str, refusal: &DrainRefusal, json: bool) -> anyhow::Result<()> {
     if json {
         say_json(refusal)?;
@@ -89,47 +90,47 @@ pub fn refused(what: &str, refusal: &DrainRefusal, json: bool) -> anyhow::Result
     Err(Exit::Refused.with(format!("{what}: {refusal}")))
 }
 
-/// What a drain would do now.
+/// Describes what a drain would do if it started now.
 fn foretell(view: &DrainView, outlook: &DrainOutlook) -> String {
-    let mut text = format!("{} may be drained now:\n", view.node);
+    let mut text = format!("{} can be drained now:\n", view.node);
     for leg in &outlook.legs {
         let to: Vec<&str> = leg.candidates.iter().map(|candidate| candidate.node.as_str()).collect();
         let how = match (leg.reason, to.is_empty()) {
-            (MoveReason::CameraLeaves, _) => "is cut with its camera, and comes back".to_owned(),
-            (_, true) => "moves as soon as another node has its camera".to_owned(),
-            (_, false) => format!("moves to {}", to.join(" or ")),
+            (MoveReason::CameraLeaves, _) => "would be disconnected with its camera, then reconnect".to_owned(),
+            (_, true) => "would move as soon as another node has its camera".to_owned(),
+            (_, false) => format!("would move to {}", to.join(" or ")),
         };
         text += &format!("  worker {} on {} {how}\n", leg.worker, leg.stream);
     }
     for camera in &view.cameras {
         let how = match camera.source {
-            CameraSource::Pulled => "is pulled by another node first",
-            CameraSource::Pushed => "publishes here: unless a balancer holds it, it is cut once and comes back",
+            CameraSource::Pulled => "would be pulled by another node first",
+            CameraSource::Pushed => "would have to reconnect, unless it publishes through `mtxfleet balancer`",
         };
         text += &format!("  camera {} {how}\n", camera.stream);
     }
     if outlook.readers > 0 {
-        text += &format!("  {} other RTSP reader(s) are cut when the workers have moved\n", outlook.readers);
+        let readers = counted(outlook.readers, "other RTSP reader");
+        text += &format!("  {readers} would be disconnected after the workers have moved\n");
     }
     if outlook.readers_elsewhere > 0 {
-        let count = outlook.readers_elsewhere;
-        text +=
-            &format!("  {count} reader(s) of these cameras at distribution nodes are cut once, and find them again\n");
+        let readers = counted(outlook.readers_elsewhere, "reader");
+        text += &format!("  {readers} of these cameras on distribution nodes would have to reconnect\n");
     }
     if view.viewers > 0 {
-        text +=
-            &format!("  {} viewer(s) have {:.0} s to leave, and are then cut\n", view.viewers, outlook.viewer_window);
+        let (viewers, seconds) = (counted(view.viewers, "viewer"), outlook.viewer_window);
+        text += &format!("  {viewers} would have {seconds:.0} s to leave before being disconnected\n");
     }
     if text.lines().count() == 1 {
-        text += "  nobody reads or publishes here\n";
+        text += "  no clients are connected\n";
     }
     text
 }
 
-/// Until it has ended.
+/// Prints the drain's progress until it ends.
 ///
 /// # Errors
-/// When it was cancelled, or its agent stays away.
+/// Fails if the drain is cancelled or the agent stays unreachable.
 pub(super) async fn watch(node: &Api, mut view: DrainView, json: bool) -> anyhow::Result<()> {
     let mut shown = Shown::default();
     let id = view.drain.clone();
@@ -145,12 +146,12 @@ pub(super) async fn watch(node: &Api, mut view: DrainView, json: bool) -> anyhow
         tokio::time::sleep(LOOK_EVERY).await;
         let look_again = async || node.drain().await.ok()?.filter(|next| next.drain == id);
         view = wait_for(AGENT_AWAY, look_again).await.ok().with_context(|| {
-            format!("the agent has not said anything of drain {id} for {AGENT_AWAY:?}; look with `mtxfleet status`")
+            format!("the agent has not reported on drain {id} for {AGENT_AWAY:?}; check the node with `mtxfleet status`")
         })?;
     }
 }
 
-/// What was printed, so that only news is.
+/// Tracks what has been printed, so that only changes are printed.
 #[derive(Default)]
 struct Shown {
     ended: usize,
@@ -162,7 +163,7 @@ struct Shown {
 impl Shown {
     fn show(&mut self, view: &DrainView) -> anyhow::Result<()> {
         for phase in view.phases.iter().skip(self.ended) {
-            let how = if phase.timed_out { "ended at its deadline" } else { "done" };
+            let how = if phase.timed_out { "timed out" } else { "done" };
             say(format!("  {}/5 {:<17} {how} after {:.1} s\n", phase.phase.number(), phase.phase, phase.seconds))?;
             for reason in &phase.waiting_for {
                 say(format!("        still waiting: {reason}\n"))?;
@@ -180,7 +181,7 @@ impl Shown {
             more => format!(" (and {more} more)"),
         };
         let line = format!("{first}{more}");
-        // A line in which only a figure has changed, such as seconds that run down, is shown again after a while.
+        // Limit how often a line is repeated when only its numbers change, as in a countdown.
         let figures = |c: char| c.is_ascii_digit() || c == '.';
         let same = self.waiting_for.replace(figures, "") == line.replace(figures, "");
         self.looks_since += 1;
@@ -194,6 +195,7 @@ impl Shown {
     }
 }
 
+/// Summarizes a finished drain in a few sentences, followed by one line per affected camera.
 fn summary(record: &DrainRecord) -> String {
     let seconds = record.ended.since(record.started).as_secs_f64();
     let legs = |end: fn(&LegEnd) -> bool| record.legs.iter().filter(|leg| end(&leg.how)).count();
@@ -201,36 +203,50 @@ fn summary(record: &DrainRecord) -> String {
     let cut = legs(|end| *end == LegEnd::Disconnected);
     let outcome = match record.outcome {
         DrainOutcome::Completed => "is out of service",
-        DrainOutcome::Cancelled => "stays in service",
+        DrainOutcome::Cancelled => "remains in service",
     };
     let reports: Vec<u64> = record.legs.iter().filter_map(|leg| leg.lost_packets).collect();
     let lost = match (reports.len(), record.legs.len()) {
         (_, 0) => String::new(),
-        (said, legs) => {
-            let lost: u64 = reports.iter().sum();
-            let missed = match record.legs.iter().filter_map(|leg| leg.missed_frames).sum::<u64>() {
-                0 => String::new(),
-                missed => format!(", and missed {missed} frame(s)"),
+        (reported, legs) => {
+            let packets: u64 = reports.iter().sum();
+            let frames: u64 = record.legs.iter().filter_map(|leg| leg.missed_frames).sum();
+            let losses = match (reported, packets, frames) {
+                (0, _, 0) => String::new(),
+                (_, 0, 0) if reported == legs => " No frames were lost.".to_owned(),
+                _ => format!(" Workers lost {} and missed {}.", counted(packets, "packet"), counted(frames, "frame")),
             };
-            let silent = if said == legs { String::new() } else { format!(", {} did not report", legs - said) };
-            format!("; their workers lost {lost} packet(s) by it{missed}{silent}")
+            match legs - reported {
+                0 => losses,
+                unreported => format!("{losses} Losses are unknown for {}.", counted(unreported, "worker connection")),
+            }
         }
     };
     let asked = record.phases.iter().find(|phase| phase.phase == Phase::LoadBalancer);
     let balancers = match (record.out_of_balancer_seconds, asked) {
-        (Some(seconds), _) => format!("out of the load balancers after {seconds:.1} s"),
-        (None, Some(phase)) if !phase.timed_out => "no load balancer polls this node".to_owned(),
-        (None, _) => "the load balancers were not seen to take it out".to_owned(),
+        (Some(seconds), _) => format!("Load balancers removed the node after {seconds:.1} s."),
+        (None, Some(phase)) if !phase.timed_out => "No load balancer polls this node.".to_owned(),
+        (None, _) => "Load balancers did not confirm that they removed the node.".to_owned(),
     };
     let cameras: String = record.cameras.iter().map(camera_line).collect();
-    format!(
-        "{} {outcome} after {seconds:.1} s: {moved} worker leg(s) moved, {cut} cut{lost}; {} other connection(s) cut; \
-         {} viewer(s) left, {} cut; {balancers}\n{cameras}",
-        record.node, record.readers_disconnected, record.viewers_left, record.viewers_disconnected
-    )
+    let counts = [
+        (moved, "worker connection", "moved"),
+        (cut, "worker connection", "disconnected"),
+        (record.readers_disconnected as usize, "other connection", "disconnected"),
+        (record.viewers_left as usize, "viewer", "left"),
+        (record.viewers_disconnected as usize, "viewer", "disconnected"),
+    ];
+    let clients: Vec<String> = counts
+        .into_iter()
+        .filter(|(count, ..)| *count > 0)
+        .map(|(count, noun, verb)| format!("{} {verb}", counted(count, noun)))
+        .collect();
+    let clients = if clients.is_empty() { "no readers were affected".to_owned() } else { clients.join(", ") };
+    format!("{} {outcome} after {seconds:.1} s: {clients}.{lost} {balancers}\n{cameras}", record.node)
 }
 
-/// Where a camera is now. Pulled ones that another node has need no line: nothing happened to them.
+/// Describes where a camera ended up. A pulled camera that moved to another node gets no line, because it was not
+/// interrupted.
 fn camera_line(camera: &CameraOutcome) -> String {
     let stream = &camera.stream;
     match (&camera.how, camera.source) {
@@ -239,15 +255,14 @@ fn camera_line(camera: &CameraOutcome) -> String {
             let away = camera.away_ms.map_or_else(String::new, |ms| format!(" after {:.1} s", ms as f64 / 1e3));
             let frames = match (camera.frames_not_sent, camera.frames_missed) {
                 (Some(not_sent), Some(missed)) => {
-                    format!(
-                        "; it did not send {not_sent} frame(s) meanwhile, and {missed} passed before a worker read again"
-                    )
+                    let (not_sent, missed) = (counted(not_sent, "frame"), counted(missed, "frame"));
+                    format!("; the camera did not send {not_sent} while disconnected, and workers missed {missed} before resuming")
                 }
                 _ => String::new(),
             };
-            format!("  {stream} publishes to {node}{away}{frames}\n")
+            format!("  {stream} now publishes to {node}{away}{frames}\n")
         }
-        (CameraEnd::NotSeenElsewhere, _) => format!("  {stream} was disconnected, and was not seen elsewhere\n"),
+        (CameraEnd::NotSeenElsewhere, _) => format!("  {stream} was disconnected and has not reconnected to another node\n"),
         (CameraEnd::Here, _) => format!("  {stream} was not handed over\n"),
     }
 }

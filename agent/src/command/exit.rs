@@ -1,35 +1,37 @@
-//! Exit codes beside 0 (done) and 1 (it failed, and standard error says why). `docs/ref/commands.md` has them all.
+//! Exit codes other than 0 (success) and 1 (failure, with the reason on standard error). `docs/ref/commands.md` lists
+//! them all.
 
-/// 2 is clap's, for a command line that it does not understand.
+/// An exit code. Code 2 is absent because clap uses it for an invalid command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// The rules refuse it now: nothing was changed.
+    /// The fleet's rules refused the request. Nothing was changed.
     Refused = 3,
-    /// `status --check`: readers or cameras lack nothing yet.
+    /// `status --check` found a problem that does not affect clients yet.
     Warning = 4,
-    /// `status --check`: frames are lost, or somebody finds nothing.
+    /// `status --check` found that frames are being lost or that streams are unavailable.
     Critical = 5,
-    /// The agent cannot answer just now, and can in a moment: `EX_TEMPFAIL` of `sysexits.h`, as in `docs/ref/cloud.md`.
+    /// The agent is temporarily unable to respond. This is `EX_TEMPFAIL` from `sysexits.h`, as used in
+    /// `docs/ref/cloud.md`.
     Busy = 75,
 }
 
-/// An end that is no failure of this program's, with a code of its own.
+/// An error that carries a specific exit code. It reports an expected outcome rather than a fault in the program.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct Ended {
     pub exit: Exit,
-    /// For standard error; empty where all is said.
+    /// The message for standard error. It is empty if the command has already printed its result.
     pub text: String,
 }
 
-/// That of an error that has one of its own.
+/// Returns the error's specific exit code, if it has one.
 pub fn of(error: &anyhow::Error) -> Option<Exit> {
     error.downcast_ref::<Ended>().map(|ended| ended.exit)
 }
 
 impl Exit {
-    /// As an error, so that it passes through `?`.
+    /// Wraps the exit code in an error, so that `?` can propagate it.
     pub fn with(self, text: impl Into<String>) -> anyhow::Error {
         Ended { exit: self, text: text.into() }.into()
     }

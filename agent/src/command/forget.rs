@@ -1,4 +1,4 @@
-//! `mtxfleet forget`: a camera, or a load balancer, was removed for good, and no agent is to miss it any more.
+//! `mtxfleet forget` tells all agents to stop reporting a decommissioned camera or load balancer as missing.
 
 use anyhow::ensure;
 use mtxfleet_wire::{ForgetOrder, Forgotten, StreamName};
@@ -7,14 +7,15 @@ use super::api::{AgentAccess, Api};
 use super::exit::{self, Exit};
 use super::output::tell;
 
-/// Each agent judges by itself what is missing, so all are told. One that is down hears it from the others at its start.
+/// Each agent tracks missing cameras separately, so this command contacts all of them. An agent that is down learns of
+/// the change from its peers when it starts.
 #[derive(Debug, clap::Args)]
 pub struct Forget {
-    /// The camera or load balancer, as `mtxfleet status` names it.
-    // One that is known by an IPv6 address goes by it with ~ for each colon, which no stream's name may have.
+    /// The camera or load balancer, as named by `mtxfleet status`.
+    // Stream names cannot contain colons, so a balancer that is identified by an IPv6 address uses `~` in their place.
     #[arg(value_parser = |name: &str| name.replace(':', "~").parse::<StreamName>())]
     name: StreamName,
-    /// The API's JSON instead of words: what each agent answered.
+    /// Print each agent's JSON response instead of text.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -29,18 +30,19 @@ impl Forget {
         for (node, answer) in Api::new(&self.access)?.ask_all(ask).await? {
             match answer {
                 Ok(answer) => answered.push(answer),
-                // The camera is there, as all of them see.
+                // The camera is still online, so every agent would refuse.
                 Err(error) if exit::of(&error) == Some(Exit::Refused) => return Err(error),
                 Err(error) => failed.push(format!("{node}: {error:#}")),
             }
         }
         let (name, knew) = (&order.stream, answered.iter().filter(|agent| agent.was_known).count());
-        let done = format!("{name} is forgotten by {knew} agent(s)\n");
+        let done = format!("{name} was forgotten by {}\n", super::output::counted(knew, "agent"));
         tell(self.json, &answered, if knew > 0 { done } else { String::new() })?;
-        ensure!(failed.is_empty(), "these agents may still miss {name}; order it again:\n{}", failed.join("\n"));
+        ensure!(failed.is_empty(), "these agents may still report {name} as missing; run the command again:\n{}", failed.join("\n"));
         ensure!(
             knew > 0,
-            "no agent knew {name}; `mtxfleet status` names what is missed, `mtxfleet availability` all cameras"
+            "no agent knows {name}; `mtxfleet status` lists what is missing, and `mtxfleet availability` \
+             lists all cameras"
         );
         Ok(())
     }

@@ -1,8 +1,8 @@
-//! The verdict in a terminal: the first lines of `mtxfleet status`.
+//! Formats the health summary that `mtxfleet status` prints first.
 
 use mtxfleet_wire::{Concerned, HealthView, Problem};
 
-/// One line when all is well; else what is wrong, each with what it means and what helps.
+/// Returns the summary line, followed by each problem with its meaning and remedy.
 pub fn render(view: &HealthView) -> String {
     let mut text = format!("{}\n", view.summary);
     for problem in &view.problems {
@@ -45,13 +45,13 @@ mod tests {
             severity: Severity::Critical,
             concerns,
             more: 3,
-            means: "Nobody has it.".to_owned(),
+            means: "No node has the camera.".to_owned(),
             helps: "mtxfleet streams".to_owned(),
             since: UnixMillis(1),
         };
         let expected = "Not well: 1 critical.\n\n\
                         critical  camera_gone: cam1, cam2, cam3, cam4, cam5, cam6, cam7 and 3 more\n          \
-                        Nobody has it.\n          -> mtxfleet streams\n";
+                        No node has the camera.\n          -> mtxfleet streams\n";
         assert_eq!(render(&view(vec![problem])), expected);
     }
 }

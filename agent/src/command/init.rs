@@ -1,7 +1,7 @@
-//! `mtxfleet init`: from a machine with the program to a node.
+//! `mtxfleet init` sets a machine up as a node.
 //!
-//! What is asked for, by flags or in a file, is a part of `agent.toml`. What it leaves open is found out, and the whole is
-//! checked as the agent checks it, before anything is written.
+//! Flags and the `--from` file supply part of `agent.toml`. The command detects the remaining values, and validates the
+//! result with the agent's own parser before it writes any file.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -34,11 +34,12 @@ pub use invite::Invite;
 const AGENT_TOML: &str = "agent.toml";
 const MEDIAMTX_YML: &str = "mediamtx.yml";
 
-/// Where a secret stands in `agent.toml`, and the file that it is kept in. Any of them may come from another node.
+/// Each secret's key in `agent.toml` and the file that stores it. An invitation from another node may supply any of
+/// them.
 const SECRETS: [(&str, &str); 3] =
     [("cluster.key", "cluster.key"), ("http.token", "http.token"), ("http.worker_token", "worker.token")];
 
-/// A second node on one machine listens at the usual ports and so many.
+/// A second node on the same machine adds this offset to the default ports.
 const SHIFT_BESIDE: u16 = 1000;
 const PORTS_BESIDE: [(&str, &str); 5] = [
     ("mediamtx.api", "http://127.0.0.1:10997"),
@@ -48,53 +49,53 @@ const PORTS_BESIDE: [(&str, &str); 5] = [
     ("resolver.listen", "127.0.0.1:9700"),
 ];
 
-/// More than a cloud passes to a machine that it starts.
+/// Size limit for the `--from` file. It exceeds what any cloud accepts as user data.
 const LARGEST_FILE: u64 = 1 << 20;
 
 #[derive(Debug, clap::Args)]
 pub struct Init {
-    /// Cameras publish to ingestion nodes; viewers and workers read from distribution nodes.
+    /// The node's role. Cameras publish to ingestion nodes. Viewers and workers read from distribution nodes.
     #[arg(long, value_parser = ["ingestion", "distribution"])]
     role: Option<String>,
-    /// Address at which other machines reach this one [default: the one from which it reaches --join].
+    /// Address at which other machines reach this machine [default: the local address that routes to --join].
     #[arg(long)]
     advertise: Option<String>,
-    /// A node of the fleet to join; repeat for others. Its secrets must be here: see --from.
+    /// Address of a node in the fleet to join. Can be repeated. Joining also requires the fleet's secrets (see --from).
     #[arg(long, value_name = "NODE")]
     join: Vec<String>,
-    /// Any key of agent.toml, such as cluster.min_distribution=1; repeat for others.
+    /// Set any key of agent.toml, such as cluster.min_distribution=1. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// What `mtxfleet invite` printed on another node, or a file of your own: role, advertise, join, and sections as in
-    /// agent.toml. `-` is standard input. Flags go before it.
+    /// Read the output of `mtxfleet invite`, or your own TOML file with role, advertise, join and any agent.toml
+    /// sections. Use `-` for standard input. Flags override the file.
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
-    /// Where the files go. A secret that lies there already is taken over.
+    /// Directory to write the files to. Secrets that are already there are reused.
     #[arg(long, default_value = "/etc/mtxfleet")]
     directory: PathBuf,
-    /// A second node on this machine, of the fleet of the one in --directory: its files go to a folder there that is called
-    /// as its role, and its ports are the usual ones and 1000.
+    /// Add a second node to this machine, in the same fleet as the node in --directory. Its files go in a subdirectory
+    /// named after its role, and its ports are the defaults plus 1000.
     #[arg(long, requires = "role", conflicts_with_all = ["from", "join"])]
     beside: bool,
-    /// Of a new fleet: anybody may publish and watch without a login. For a lab.
+    /// Create a fleet in which anyone can publish and watch without authentication. For testing only.
     #[arg(long, conflicts_with_all = ["join", "beside"])]
     open: bool,
 }
 
-/// Everything that will be written, checked.
+/// The validated files that `init` will write.
 struct Plan {
     folder: PathBuf,
     files: Vec<File>,
     config: Config,
-    /// Its role, and its name where the file says that.
+    /// A description of the node: its role, and its name if the file sets one.
     node: String,
-    /// Where a fleet begins with this node.
+    /// The initial fleet settings, if this node starts a new fleet.
     first: Option<First>,
 }
 
 impl Init {
     /// # Errors
-    /// When something is wrong or is there already; then nothing is written.
+    /// Fails without writing anything if the configuration is invalid or a file already exists.
     pub fn run(self) -> anyhow::Result<()> {
         let plan = self.plan(machine::has_units())?;
         let new = folder::write(&plan.folder, &plan.files)?;
@@ -102,7 +103,7 @@ impl Init {
     }
 
     fn plan(mut self, has_units: bool) -> anyhow::Result<Plan> {
-        // What is printed is typed elsewhere, too.
+        // Use an absolute path, because the printed commands may be run from another directory.
         self.directory = std::path::absolute(&self.directory).context("--directory")?;
         let role = self.role.clone();
         let folder = match &role {
@@ -112,7 +113,7 @@ impl Init {
         let agent_toml = folder.join(AGENT_TOML);
         if agent_toml.exists() {
             bail!(
-                "{} is there already, and nothing is written; move it away, or name another --directory",
+                "{} already exists, so nothing was written; move it or choose another --directory",
                 agent_toml.display()
             );
         }
@@ -123,13 +124,14 @@ impl Init {
         let begins = settings.seeds().is_empty() && settings.get("cloud").is_none() && settings.get("access").is_none();
         let secrets = secrets(&mut settings, &folder, begins)?;
         if begins && !open {
-            // Those who are invited have it before they hear the fleet's settings, so that their MediaMTX starts as it is to be.
+            // Invited nodes get this key before they receive the fleet settings, so that their MediaMTX starts in
+            // strict mode.
             settings.fill("cluster.starts_strict", true)?;
         }
         let first = begins.then(|| First::new(&folder, &settings, open)).transpose()?;
         ensure!(
             first.is_some() || !open,
-            "--open is for a new fleet; one that is there has settings, or gets them by `mtxfleet settings`"
+            "--open only applies to a new fleet; use `mtxfleet settings` to change an existing fleet"
         );
 
         let config = check(&settings, &folder, first.as_ref())?;
@@ -143,12 +145,13 @@ impl Init {
         let node = format!("{} node{id}", config.node.role);
         let pages = if has_units { "/usr/share/doc/mtxfleet" } else { "docs/ref" };
         let text = format!(
-            "# {node} of fleet {}. Every key: {pages}/config.md. After a change: mtxfleet check-config {}\n{}",
+            "# {node} of fleet {}. Reference: {pages}/config.md. After a change, run: mtxfleet check-config \
+             {}\n{}",
             config.cluster.name,
             agent_toml.display(),
             settings.write()?
         );
-        // The agent's last: it says that all is there.
+        // Write `agent.toml` last, because its presence marks the setup as complete.
         let mut files = secrets;
         if let Some(first) = &first {
             files.push(File { name: FIRST, text: first.text.clone(), readers: Readers::Owner });
@@ -162,7 +165,7 @@ impl Init {
         Ok(Plan { folder, files, config, node, first })
     }
 
-    /// By the file, then by the flags.
+    /// Collects the requested keys from the `--from` file, then overrides them with the flags.
     fn asked(self) -> anyhow::Result<InitKeys> {
         let from = self.from.as_ref().map(|file| given(file, &input::text(file, LARGEST_FILE)?)).transpose()?;
         if Owner::of(&self.directory).is_some() && self.directory == Path::new(FOLDER) {
@@ -191,11 +194,12 @@ impl Init {
     }
 }
 
-/// Its fleet, address and name, and where its MediaMTX is to listen.
+/// Derives a second node's fleet, address, name and RTSP listener from the existing node in `directory`.
 fn neighbour(directory: &Path) -> anyhow::Result<InitKeys> {
     let (mut settings, config) = invite::invitation(&directory.join(AGENT_TOML))
-        .context("--beside is for a second node on a machine that has one")?;
-    ensure!(!asks_who_it_is(&settings), "on AWS a machine is in the group of one role: launch another for this role");
+        .context("--beside adds a second node, so this machine must already have one")?;
+    ensure!(!asks_who_it_is(&settings), "--beside is not supported on AWS, where each instance belongs to one role's group; launch another \
+     instance for this role");
     settings.set("node.advertise", config.node.advertise)?;
     settings.set("node.id", config.node.id.as_str())?;
     if let Some(file) = config.registry.authority {
@@ -209,10 +213,10 @@ fn neighbour(directory: &Path) -> anyhow::Result<InitKeys> {
     Ok(settings)
 }
 
-/// `beside` is the role of a second node on this machine.
+/// Fills in defaults for unset keys. `second_role` is set when this is the second node on the machine.
 fn complete(settings: &mut InitKeys, beside: Option<&str>, has_units: bool) -> anyhow::Result<()> {
     if settings.get("node.role").is_none() {
-        bail!("what is this node for? Give --role ingestion or --role distribution");
+        bail!("the node has no role; pass --role ingestion or --role distribution");
     }
     if settings.text("node.role") == Some(Role::Distribution.as_str()) {
         // Only ingestion nodes pull cameras.
@@ -241,7 +245,8 @@ fn complete(settings: &mut InitKeys, beside: Option<&str>, has_units: bool) -> a
         }
         (unit, recordings) = (format!("mediamtx@{role}"), format!("/var/lib/mediamtx/{role}/recordings"));
     }
-    // So that a change cuts nobody, and many pulled cameras come at once.
+    // Let the agent manage this file, so that changes do not disconnect clients and pulled cameras can be added in
+    // bulk.
     settings.fill("mediamtx.file", MEDIAMTX_YML)?;
     if settings.text("node.role") == Some(Role::Ingestion.as_str()) {
         settings.fill("mediamtx.recording_dir", recordings)?;
@@ -253,19 +258,19 @@ fn complete(settings: &mut InitKeys, beside: Option<&str>, has_units: bool) -> a
     Ok(())
 }
 
-/// On AWS an agent asks at each start who its machine is. In a file that would be true for one machine, and its address may be
-/// another's tomorrow.
+/// Returns true on AWS, where the agent reads its identity from instance metadata at each start. An identity in the
+/// file would fit only one instance, and AWS may reassign its address.
 fn asks_who_it_is(settings: &InitKeys) -> bool {
     settings.text("cloud.driver") == Some("aws")
 }
 
-/// Who this machine is, and where its servers are to listen.
+/// Fills in the node's address, name, instance and zone. Returns the IP address for its servers to listen on.
 fn identify(settings: &mut InitKeys) -> anyhow::Result<IpAddr> {
     if settings.get("node.advertise").is_none() {
         let address = machine::address(&settings.seeds())?;
         settings.set("node.advertise", address.to_string())?;
     }
-    // What is no text is for the check.
+    // Validation reports a value that is not a string.
     let advertise = settings.text("node.advertise").unwrap_or_default().to_owned();
     settings.fill("node.id", machine::node_id(&advertise))?;
     for (key, value) in machine::of_cloud(Path::new(machine::INSTANCE_DATA)) {
@@ -274,8 +279,8 @@ fn identify(settings: &mut InitKeys) -> anyhow::Result<IpAddr> {
     Ok(machine::listen_at(&advertise))
 }
 
-/// Gives every secret: asked for, found in the folder, or new. Those that stand in `settings` afterwards get a file. Where a fleet
-/// `begins`, and at nodes that join it, tokens are in its settings.
+/// Returns the secret files to write. Each secret is taken from the input, reused from the directory, or generated. A
+/// new fleet and the nodes that join it keep their tokens in the fleet settings instead.
 fn secrets(settings: &mut InitKeys, folder: &Path, begins: bool) -> anyhow::Result<Vec<File>> {
     let mut files = Vec::new();
     for (key, name) in SECRETS {
@@ -287,10 +292,11 @@ fn secrets(settings: &mut InitKeys, folder: &Path, begins: bool) -> anyhow::Resu
         if let Some(here) = folder::secret(folder, name)? {
             ensure!(
                 asked.is_none_or(|asked| lines(&here).starts_with(&lines(&asked))),
-                "{} is there and holds another one than was given; which is the fleet's?",
+                "{} already exists and differs from the secret that was given; remove whichever does not \
+                 belong to this fleet",
                 folder.join(name).display()
             );
-            // Checked as the agent will read it.
+            // Refer to the file, so that validation reads the secret as the agent will.
             settings.remove(key);
             settings.set(&file_key, name)?;
             files.push(File { name, text: here, readers: Readers::Owner });
@@ -300,14 +306,14 @@ fn secrets(settings: &mut InitKeys, folder: &Path, begins: bool) -> anyhow::Resu
             Some(asked) => asked,
             None if key != "cluster.key" && (begins || !settings.seeds().is_empty()) => continue,
             None if !settings.seeds().is_empty() => bail!(
-                "to join {}, this machine needs its key: run there `mtxfleet invite`, and give what it prints to --from; or \
-                 copy its cluster.key to {}",
+                "joining {} requires the cluster key; run `mtxfleet invite` on that node and pass the \
+                 output to --from, or copy its cluster.key to {}",
                 settings.seeds()[0],
                 folder.display()
             ),
             None => random()?,
         };
-        // One a line, as in their file, while two are good.
+        // During a rotation the secret has several values, one per line.
         match lines(&secret) {
             several if several.len() > 1 => settings.set(key, several)?,
             _ => settings.set(key, secret.as_str())?,
@@ -323,11 +329,11 @@ fn lines(text: &str) -> Vec<&str> {
 
 fn random() -> anyhow::Result<String> {
     let mut bytes = [0; 32];
-    getrandom::fill(&mut bytes).context("this machine gives no random numbers")?;
+    getrandom::fill(&mut bytes).context("cannot get random bytes from the operating system")?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Errors name the key, and no line: the text is not written yet.
+/// Validates the configuration. Errors name the key but no line number, because the file does not exist yet.
 fn check(settings: &InitKeys, folder: &Path, first: Option<&First>) -> anyhow::Result<Config> {
     let file = folder.join(AGENT_TOML).display().to_string();
     let text = settings.write()?;
@@ -338,29 +344,29 @@ fn check(settings: &InitKeys, folder: &Path, first: Option<&First>) -> anyhow::R
     config.map_err(|errors| {
         let lines: Vec<String> =
             errors.errors().iter().map(|error| format!("{}: {}", error.key, error.problem)).collect();
-        anyhow::anyhow!("nothing is written:\n{}", lines.join("\n"))
+        anyhow::anyhow!("the configuration is invalid, so nothing was written:\n{}", lines.join("\n"))
     })
 }
 
-/// The settings in `text`, which `file` holds.
+/// Parses the contents of the `--from` file. `file` is only used in error messages.
 fn given(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
     let (shown, hint) = if file == Path::new("-") {
-        let hint = "; run the command before the `|` by itself, and see whether SSH or sudo refuses it";
+        let hint = "; run the command before the `|` separately to check whether SSH or sudo fails";
         ("standard input".to_owned(), hint)
     } else {
         (file.display().to_string(), "")
     };
     ensure!(!text.trim().is_empty(), "{shown} is empty{hint}");
-    InitKeys::parse(text).with_context(|| format!("{shown} is no TOML{hint}"))
+    InitKeys::parse(text).with_context(|| format!("{shown} is not valid TOML{hint}"))
 }
 
 impl Plan {
-    /// What was done, and the next command.
+    /// Returns the command's output: the files written and the next steps.
     fn told(&self, new: &[PathBuf], has_units: bool) -> String {
         let mut text = format!("{} of fleet {} is set up", self.node, self.config.cluster.name);
         for file in &self.files {
             let path = self.folder.join(file.name);
-            let how = if new.contains(&path) { "" } else { "  (was there)" };
+            let how = if new.contains(&path) { "" } else { "  (already existed)" };
             let _ = write!(text, "\n  {}{how}", path.display());
         }
         let shown = |name| self.folder.join(name).display().to_string();
@@ -370,20 +376,20 @@ impl Plan {
             Some(name) if has_units && !name.contains('/') => {
                 format!("systemctl enable --now mediamtx@{name} mtxfleet@{name}")
             }
-            // It names recordings by its local time.
+            // MediaMTX names recording files by its local time, so run it in UTC.
             _ => {
                 format!("TZ=UTC mediamtx {} &\n  mtxfleet agent --config {} &", shown(MEDIAMTX_YML), shown(AGENT_TOML))
             }
         };
-        let _ = writeln!(text, "\n\nStart it:\n  {next}");
+        let _ = writeln!(text, "\n\nStart the node:\n  {next}");
         text.extend(self.first.as_ref().map(|first| first.told(&self.config)));
         if !matches!(&self.config.cloud, Some(Cloud { driver: CloudDriver::Aws(_), .. })) {
             let config = if default { String::new() } else { format!(" --config {}", shown(AGENT_TOML)) };
             let address = &self.config.node.advertise;
             let invite =
                 format!("ssh root@{address} mtxfleet invite{config} | mtxfleet init --from - --role distribution");
-            let _ = writeln!(text, "Next machine:\n  {invite}");
-            let _ = writeln!(text, "If a node has its host name already, add --set node.id=NAME.");
+            let _ = writeln!(text, "To add another machine, run this on it:\n  {invite}");
+            let _ = writeln!(text, "If that machine's host name is already used by a node, add --set node.id=NAME.");
         }
         text
     }

@@ -1,4 +1,4 @@
-//! `mtxfleet local-cloud`: autoscaling groups of processes on this machine.
+//! `mtxfleet local-cloud` emulates autoscaling groups by running nodes as processes on this machine.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use super::process::{log, stop_signal};
 
 #[derive(Debug, clap::Args)]
 pub struct LocalCloud {
-    /// Its groups and what an instance is made of, a TOML file.
+    /// Path to the TOML file that defines the groups and the processes of each instance.
     #[arg(long)]
     config: PathBuf,
 }

@@ -1,4 +1,5 @@
-//! Who gets in where, from the configuration.
+//! Sets up authentication from the configuration. This covers the tokens that the HTTP API accepts, the credentials
+//! that the agent presents to peers, and the server that authenticates clients for MediaMTX.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::edge::access::{Doorman, DoormanServer};
 use crate::edge::agent_login::AgentLogin;
 use crate::edge::http::{HttpServer, Keys};
 
-/// What the agent's HTTP API takes.
+/// Returns the tokens that the agent's HTTP API accepts.
 pub(super) fn keys(config: &Config, doorman: Option<Arc<Doorman>>) -> Keys {
     let shown =
         |secrets: &[Secret]| -> Vec<String> { secrets.iter().map(|secret| secret.expose().to_owned()).collect() };
@@ -30,7 +31,7 @@ pub(super) fn keys(config: &Config, doorman: Option<Arc<Doorman>>) -> Keys {
     }
 }
 
-/// What it shows to other agents.
+/// Returns the credentials that this agent presents to other agents.
 pub(super) fn agent_login(config: &Config) -> AgentLogin {
     AgentLogin {
         token: config.cluster.key.agent_token(),
@@ -39,13 +40,14 @@ pub(super) fn agent_login(config: &Config) -> AgentLogin {
     }
 }
 
-/// Nodes of a release that would need it are in no strict fleet.
+/// Returns the token for agents of older releases, which do not accept the agent token. A strict fleet has no such
+/// agents.
 fn token_for_older(config: &Config) -> Option<String> {
     let token = config.http.worker_tokens.first().or_else(|| config.http.tokens.first());
     token.filter(|_| !config.cluster.strict).map(|secret| secret.expose().to_owned())
 }
 
-/// Keeps the tokens that the API takes, and the one that is shown to others, as the configuration has them.
+/// Returns a reload hook that updates the tokens that the API accepts and the legacy token that the agent presents.
 pub(super) fn follower(server: &HttpServer, shown: &AgentLogin) -> impl Fn(&Config) + Send + Sync + use<> {
     let (auth, before) = (Arc::clone(&server.auth), shown.before.clone());
     move |config| {
@@ -54,7 +56,7 @@ pub(super) fn follower(server: &HttpServer, shown: &AgentLogin) -> impl Fn(&Conf
     }
 }
 
-/// The doorman, and where it answers MediaMTX.
+/// The authenticator, and the servers through which MediaMTX queries it.
 #[derive(Debug)]
 pub(super) struct Logins {
     pub doorman: Arc<Doorman>,
@@ -62,7 +64,8 @@ pub(super) struct Logins {
 }
 
 impl Logins {
-    /// Answers where MediaMTX has to ask, and where it still does: its file goes on naming that address until nobody is connected.
+    /// Listens on the configured authentication address, and also on the address in MediaMTX's current file. That file
+    /// keeps the old address until no client is connected.
     pub(super) async fn start(config: &Config) -> anyhow::Result<Self> {
         let doorman = Arc::new(Doorman::new(config.access.as_ref(), members(config))?);
         let mut logins = Self { doorman, servers: Vec::new() };
@@ -70,14 +73,16 @@ impl Logins {
         if let Some(address) = asked_at(config)
             && let Err(error) = logins.listen(address).await
         {
-            // Perhaps for this another was chosen.
-            tracing::warn!(%address, %error, "MediaMTX still asks here who may come in, and this cannot listen there");
+            // This is not fatal. The operator may have changed the address because the old one is unavailable.
+            tracing::warn!(%address, %error, "cannot listen on the address where MediaMTX still sends authentication requests");
         }
         Ok(logins)
     }
 
+    /// Applies a new configuration.
+    ///
     /// # Errors
-    /// It cannot listen where MediaMTX is to ask; then nothing has changed.
+    /// Fails if the authentication address cannot be bound. Nothing is changed in that case.
     pub(super) async fn follow(&mut self, config: &Config) -> anyhow::Result<()> {
         if let Some(access) = config.access.as_ref().filter(|access| access.needs_doorman()) {
             let why = || format!("access.doorman: cannot listen on {}; choose another address", access.doorman);
@@ -94,7 +99,7 @@ impl Logins {
         Ok(())
     }
 
-    /// Answers the questions that have come, and takes no more.
+    /// Stops accepting requests and finishes the requests in progress.
     pub(super) async fn leave(self) {
         for server in self.servers {
             server.leave().await;
@@ -106,7 +111,7 @@ fn members(config: &Config) -> Vec<Credentials> {
     config.cluster.good_keys().map(ClusterKey::fleet_credentials).collect()
 }
 
-/// Where the file that an agent wrote tells MediaMTX to ask.
+/// Returns the loopback authentication address in the MediaMTX file, if an agent generated that file.
 fn asked_at(config: &Config) -> Option<SocketAddr> {
     let text = std::fs::read_to_string(config.mediamtx.rendered.file.as_ref()?).ok()?;
     let mut lines = Document::is_rendered(&text).then(|| text.lines())?;

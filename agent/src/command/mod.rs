@@ -1,4 +1,5 @@
-//! One file per subcommand, but for those that `command_line.rs` runs by one call.
+//! The subcommands, one per module, and the helpers that they share. `command_line.rs` dispatches to them, and
+//! implements the few that need only a single call.
 
 mod account;
 mod adopt;

@@ -1,39 +1,39 @@
-//! Where a load balancer takes HLS, WHEP and RTMP: flags of `mtxfleet balancer` and `mtxfleet render haproxy`.
+//! The HLS, WHEP and RTMP flags that `mtxfleet balancer` and `mtxfleet render haproxy` share.
 
 use std::net::SocketAddr;
 
 #[derive(Debug, clap::Args)]
 pub struct PlayerPorts {
-    /// Where HLS players connect.
+    /// Address to listen on for HLS players.
     #[arg(long, requires = "distribution_bind")]
     pub hls_bind: Option<SocketAddr>,
-    /// The port of HLS on every distribution node.
+    /// HLS port of the distribution nodes.
     #[arg(long, default_value_t = 8888)]
     pub hls_port: u16,
-    /// Where WebRTC players connect (WHEP; their media then goes to the node itself).
+    /// Address to listen on for WebRTC signalling (WHEP). The media flows directly from the node.
     #[arg(long, requires = "distribution_bind")]
     pub whep_bind: Option<SocketAddr>,
-    /// The port of WHEP on every distribution node.
+    /// WHEP port of the distribution nodes.
     #[arg(long, default_value_t = 8889)]
     pub whep_port: u16,
-    /// Where cameras publish by RTMP.
+    /// Address to listen on for cameras that publish over RTMP.
     #[arg(long, requires = "ingestion_bind")]
     pub ingestion_rtmp_bind: Option<SocketAddr>,
-    /// Where RTMP is read.
+    /// Address to listen on for RTMP viewers.
     #[arg(long, requires = "distribution_bind")]
     pub rtmp_bind: Option<SocketAddr>,
-    /// The port of RTMP on every node.
+    /// RTMP port of all nodes.
     #[arg(long, default_value_t = 1935)]
     pub rtmp_port: u16,
 }
 
 impl PlayerPorts {
-    /// Where HLS players connect, and its port on the nodes.
+    /// Returns the HLS listen address and the HLS port of the nodes.
     pub fn hls(&self) -> Option<(SocketAddr, u16)> {
         self.hls_bind.map(|bind| (bind, self.hls_port))
     }
 
-    /// The same of WHEP.
+    /// Returns the WHEP listen address and the WHEP port of the nodes.
     pub fn whep(&self) -> Option<(SocketAddr, u16)> {
         self.whep_bind.map(|bind| (bind, self.whep_port))
     }

@@ -1,4 +1,4 @@
-//! What the programs that go on running share: their log, and how they are stopped.
+//! Logging setup and signal handling for the long-running commands.
 
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::prelude::*;
@@ -6,10 +6,10 @@ use tracing_subscriber::{EnvFilter, fmt, reload};
 
 use crate::config::{Log, LogFormat};
 
-/// Changes what is logged from now on; where `RUST_LOG` says that, nothing does.
+/// A callback that changes the log filter. It has no effect if `RUST_LOG` is set.
 pub(super) type LogLevel = Box<dyn Fn(&str) + Send + Sync>;
 
-/// For programs that have no `agent.toml`.
+/// Sets up default logging, for commands that have no `agent.toml`.
 pub(super) fn log() {
     _ = log_by(&Log { level: "info".to_owned(), format: LogFormat::Text });
 }
@@ -26,14 +26,14 @@ pub(super) fn log_by(settings: &Log) -> LogLevel {
     }
     Box::new(move |level| {
         if is_fixed {
-            tracing::info!("RUST_LOG says what is logged, and not log.level");
+            tracing::info!("log.level is ignored because RUST_LOG is set");
         } else if handle.reload(EnvFilter::new(level)).is_err() {
-            tracing::warn!("log.level is not changed: the log is gone");
+            tracing::warn!("cannot change log.level because the logger has shut down");
         }
     })
 }
 
-/// SIGTERM or SIGINT.
+/// Returns a future that completes on SIGTERM or SIGINT.
 pub(super) fn stop_signal() -> anyhow::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -1,4 +1,5 @@
-//! `mtxfleet relay`: a local RTSP server whose URL never breaks, for programs that know nothing of the fleet.
+//! `mtxfleet relay` runs a local RTSP server whose streams continue through drains. It lets ordinary RTSP clients read
+//! without loss, although they do not use the worker library.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,63 +10,67 @@ use mtxfleet_fanout::{RelayConfig, StreamStatus};
 
 use super::process::{log, stop_signal};
 
-/// How often what every reader got is logged, while there are any.
+/// How often the reader count and dropped frames of each open stream are logged.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub struct Relay {
-    /// The stable URL without the stream: rtsp://live.example:9554, or rtsps://. User and password may stand in it.
+    /// The fleet's stable base URL, such as rtsp://live.example:9554 or rtsps://. It may include a user and password.
     #[arg(long, env = "MTXFLEET_UPSTREAM", hide_env_values = true)]
     upstream: String,
-    /// PEM file with the certificate authorities to trust behind rtsps://, instead of this machine's own.
+    /// PEM file with the certificate authorities to trust for rtsps://, instead of the system's.
     #[arg(long, value_name = "FILE", conflicts_with = "upstream_fingerprint")]
     upstream_ca: Option<std::path::PathBuf>,
-    /// File with the password for the upstream, read for each connection: a JSON web token may be renewed in it.
+    /// File with the upstream password. It is read for each connection, so it can hold a JSON Web Token that is
+    /// renewed.
     #[arg(long, value_name = "FILE")]
     upstream_password_file: Option<std::path::PathBuf>,
-    /// SHA-256 of the one certificate to trust behind rtsps://, in hexadecimal.
+    /// Trust only the rtsps:// certificate with this SHA-256 fingerprint, in hexadecimal.
     #[arg(long, value_name = "SHA256")]
     upstream_fingerprint: Option<String>,
-    /// Name of the fleet, as in the agents' configuration.
+    /// Name of the fleet (`cluster.name`).
     #[arg(long)]
     cluster: String,
-    /// redis://host:port, or rediss://, for notices of drains; give agents, too, who vouch for the nodes that it names.
+    /// Redis URL for drain notices (redis://host:port or rediss://). Also set --agents, so that the relay can verify
+    /// the nodes that a notice names.
     #[arg(long, env = "MTXFLEET_REDIS", hide_env_values = true)]
     redis: Option<String>,
-    /// PEM file with the certificate authorities to trust behind rediss://, instead of this machine's own.
+    /// PEM file with the certificate authorities to trust for rediss://, instead of the system's.
     #[arg(long, value_name = "FILE", requires = "redis")]
     redis_ca: Option<std::path::PathBuf>,
-    /// http://host:port of some agents, comma-separated: the other way for notices.
+    /// Comma-separated agent URLs (http://host:port) to receive drain notices from, with or without --redis.
     #[arg(long, value_delimiter = ',')]
     agents: Vec<String>,
-    /// Bearer token for the agents, where they ask workers for one.
+    /// Worker token, if the agents require one.
     #[arg(long, env = "MTXFLEET_WORKER_TOKEN", hide_env_values = true)]
     worker_token: Option<String>,
-    /// File with that token, read for each request.
+    /// File with the worker token. It is read for each request.
     #[arg(long, value_name = "FILE")]
     worker_token_file: Option<std::path::PathBuf>,
-    /// Streams are read as worker PREFIX.STREAM; no two relays of a fleet may have the same.
+    /// The relay reads each stream as the worker PREFIX.STREAM. The prefix must be unique in the fleet.
     #[arg(long, default_value = "relay")]
     worker_prefix: String,
-    /// Move through the stable URL instead of to the nodes' own addresses: where only that is reached, it spares 5 s in each drain.
+    /// Switch nodes through the stable URL instead of their own addresses. This saves 5 s per drain if nodes are not
+    /// directly reachable.
     #[arg(long)]
     via_stable_url: bool,
-    /// Where local readers connect. Keep it on loopback: it asks for no password.
+    /// Address to listen on for local readers. Keep it on loopback, because the relay does not authenticate readers.
     #[arg(long, default_value = "127.0.0.1:8654")]
     listen: SocketAddr,
-    /// Newest first, in seconds: a slow reader has frames left out, so that what it is sent is at most so old. No recordings are read.
+    /// Drop frames for slow readers, so that delivered frames are never older than this many seconds. Gaps are not
+    /// filled from recordings.
     #[arg(long, value_name = "SECONDS", value_parser = latest)]
     latest: Option<Duration>,
-    /// Where Prometheus finds the relay's figures, such as 127.0.0.1:9101; without it, nowhere.
+    /// Address to serve Prometheus metrics on, such as 127.0.0.1:9101 [default: disabled].
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<SocketAddr>,
-    /// Seconds that a stream stays open after its last reader has left.
+    /// Seconds to keep a stream open after its last reader disconnects.
     #[arg(long, default_value_t = 10)]
     linger: u64,
-    /// Streams open at a time.
+    /// Maximum number of open streams.
     #[arg(long, default_value_t = 64)]
     max_streams: usize,
-    /// Connections of readers at a time.
+    /// Maximum number of reader connections.
     #[arg(long, default_value_t = 256)]
     max_readers: usize,
 }
@@ -74,10 +79,10 @@ impl Relay {
     pub async fn run(self) -> anyhow::Result<()> {
         log();
         let mut stopped = std::pin::pin!(stop_signal()?);
-        let relay = mtxfleet_fanout::Relay::start(self.config()).await.context("the relay cannot start")?;
-        tracing::info!("streams are at rtsp://{}/STREAM", relay.address());
+        let relay = mtxfleet_fanout::Relay::start(self.config()).await.context("cannot start the relay")?;
+        tracing::info!("serving streams at rtsp://{}/STREAM", relay.address());
         if let Some(address) = relay.metrics_address() {
-            tracing::info!("figures for Prometheus are at http://{address}/metrics");
+            tracing::info!("serving Prometheus metrics at http://{address}/metrics");
         }
         let mut tell = tokio::time::interval(TELL_EVERY);
         loop {
@@ -86,7 +91,7 @@ impl Relay {
                 _ = tell.tick() => tell_readers(&relay.status()),
             }
         }
-        tracing::info!("ending");
+        tracing::info!("stopping");
         relay.stop().await;
         Ok(())
     }
@@ -119,15 +124,15 @@ impl Relay {
     }
 }
 
-/// Less, and hardly any frame would be new enough.
+/// Parses `--latest`. With less than 0.1 s, almost every frame would be dropped.
 fn latest(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    seconds.filter(|latest| *latest >= Duration::from_millis(100)).ok_or("write seconds, 0.1 or more".to_owned())
+    seconds.filter(|latest| *latest >= Duration::from_millis(100)).ok_or("expected a number of seconds, at least 0.1".to_owned())
 }
 
 fn tell_readers(streams: &[StreamStatus]) {
     for status in streams {
         let discarded: u64 = status.readers.iter().map(|(_, discarded)| discarded).sum();
-        tracing::info!(stream = %status.stream, readers = status.readers.len(), discarded, "relayed");
+        tracing::info!(stream = %status.stream, readers = status.readers.len(), discarded, "relay status");
     }
 }

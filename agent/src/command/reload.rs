@@ -1,4 +1,4 @@
-//! `mtxfleet reload`: an agent reads its configuration again, and what came of it.
+//! `mtxfleet reload` makes an agent reload its configuration, and prints which changes took effect.
 
 use anyhow::Context as _;
 use mtxfleet_wire::ReloadView;
@@ -6,15 +6,15 @@ use mtxfleet_wire::ReloadView;
 use super::api::{AGENT_AWAY, OfNode, wait_for};
 use super::output::tell;
 
-/// What has changed is in force at once, but for who the node is and where it listens. A file with an error changes nothing.
+/// Requests the reload, and waits for the agent if a change makes it restart. An invalid file changes nothing.
 pub async fn run(flags: OfNode) -> anyhow::Result<()> {
     let agent = flags.agent().await?;
     let before = agent.started().await?;
     let view = agent.order_reload().await?;
     if !view.starts_anew.is_empty() {
-        // Sought again: with another cluster key it shows another certificate.
+        // Look the agent up again on each poll, because a new cluster key changes its certificate.
         let back = async || flags.agent().await.ok()?.started().await.ok()?.filter(|now| Some(*now) != before);
-        let is_away = || format!("the agent of {} started anew, and is not back; its log says why", view.node);
+        let is_away = || format!("the agent of {} restarted and has not come back; check its log", view.node);
         wait_for(AGENT_AWAY, back).await.with_context(is_away)?;
     }
     tell(flags.json, &view, words(&view))
@@ -23,10 +23,10 @@ pub async fn run(flags: OfNode) -> anyhow::Result<()> {
 fn words(view: &ReloadView) -> String {
     let ReloadView { node, taken, needs_restart, starts_anew } = view;
     if taken.is_empty() && starts_anew.is_empty() && needs_restart.is_empty() {
-        return format!("{node}: nothing has changed\n");
+        return format!("{node}: no changes\n");
     }
-    let taken = taken.iter().chain(starts_anew).map(|key| format!("{node}: {key} is in force\n"));
-    taken.chain(needs_restart.iter().map(|key| format!("{node}: {key} needs a restart of the agent\n"))).collect()
+    let taken = taken.iter().chain(starts_anew).map(|key| format!("{node}: {key} is now in effect\n"));
+    taken.chain(needs_restart.iter().map(|key| format!("{node}: {key} requires an agent restart\n"))).collect()
 }
 
 #[cfg(test)]
@@ -43,8 +43,8 @@ mod tests {
             starts_anew: Vec::new(),
             needs_restart: needs_restart.iter().map(ToString::to_string).collect(),
         };
-        assert_eq!(words(&view(&[], &[])), "i1: nothing has changed\n");
+        assert_eq!(words(&view(&[], &[])), "i1: no changes\n");
         let said = words(&view(&["drain.notice"], &["http.listen"]));
-        assert_eq!(said, "i1: drain.notice is in force\ni1: http.listen needs a restart of the agent\n");
+        assert_eq!(said, "i1: drain.notice is now in effect\ni1: http.listen requires an agent restart\n");
     }
 }

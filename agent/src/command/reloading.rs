@@ -1,9 +1,9 @@
-//! Reads the agent's configuration again, on SIGHUP and when somebody asks, and hands on what may change while the agent runs.
+//! Reloads the agent's configuration on SIGHUP or on request, and passes the changes to the running components.
 //!
 //! ```text
-//!  SIGHUP, POST /v1/reload --> Config::load --> Config::change_to --+--> every part that follows, and the node
-//!                                 | wrong                           +--> what none takes: the agent starts anew
-//!                                 +--> the verdict; all goes on as before
+//!  SIGHUP, POST /v1/reload --> Config::load --> Config::change_to --+--> live keys: reload hooks and the node
+//!                                 | invalid                         +--> other keys: the agent restarts
+//!                                 +--> reported as a problem; the old configuration stays
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -23,35 +23,36 @@ use crate::node::NodeSettings;
 use crate::node::event::Event;
 use crate::node::verdict::kinds::{self, Kind};
 
-/// Whoever ordered a reload gets the answer before the agent starts anew.
+/// Delay before a restart, so that the reload response reaches the client first.
 const TO_ANSWER: Duration = Duration::from_millis(100);
 
 const TRY_AGAIN: Duration = Duration::from_secs(60);
 
-/// A part's way to take another configuration. It is told every one, and sees for itself what has changed.
+/// A component's reload callback. It receives the whole configuration and must detect the changes that matter to it.
 pub(super) type Follower = Box<dyn Fn(&Config) + Send + Sync>;
 
-/// Everybody who hears of another configuration.
+/// Holds the running configuration and everything that must be notified when it changes.
 pub(super) struct Reloading {
     pub path: PathBuf,
-    /// What is in force.
+    /// The configuration that is in effect.
     pub running: Config,
     pub followers: Vec<Follower>,
     pub logins: Logins,
     pub resolver: Option<Arc<Resolver>>,
-    /// The fleet's settings; `None`: not known.
+    /// The text of the fleet settings, or `None` if this node has not received them yet.
     pub fleets: watch::Receiver<Option<Arc<str>>>,
-    /// Keys of the fleet's settings that stand in this file.
+    /// The fleet-wide keys that this node's own file overrides.
     pub own: watch::Sender<Vec<String>>,
-    /// For the verdict.
+    /// Configuration problems to include in the health summary.
     pub refused: watch::Sender<Vec<Finding>>,
     pub settings: Box<dyn Fn(&Config) -> NodeSettings + Send + Sync>,
-    /// Holds one, so that there is room again when the node has taken it.
+    /// Sends events to the node. The capacity is one, so a free slot means that the node has received the previous
+    /// event.
     pub node: mpsc::Sender<Event>,
 }
 
 impl Reloading {
-    /// Ends when the agent is to start anew.
+    /// Handles reloads. Returns when the agent must restart to apply a change.
     pub(super) async fn run(&mut self, mut hangup: Signal, mut orders: mpsc::Receiver<ReloadOrder>) {
         loop {
             let order = tokio::select! {
@@ -60,12 +61,12 @@ impl Reloading {
                 () = until(self.running.access.as_ref().and_then(|access| access.next_end)) => None,
             };
             let came = self.reload().await.inspect_err(|errors| {
-                tracing::error!("the configuration is refused, and all goes on as before:\n{errors}");
+                tracing::error!("the new configuration is invalid; keeping the current one:\n{errors}");
                 self.refused.send_replace(vec![kinds::CONFIG_REFUSED.found(&self.running.node.id, place(errors))]);
             });
             let starts_anew = came.as_ref().is_ok_and(|view| !view.starts_anew.is_empty());
             if let Some(order) = order {
-                // Who asked may have gone.
+                // The client may have disconnected.
                 let _ = order.send(came);
             }
             if starts_anew {
@@ -75,7 +76,7 @@ impl Reloading {
     }
 
     /// # Errors
-    /// All that is wrong with the file. Nothing has changed then.
+    /// Fails with every error in the file. The running configuration is then unchanged.
     async fn reload(&mut self) -> Result<ReloadView, String> {
         let fleets = self.fleets.borrow().clone();
         let new = self.read(move |path, machine| Config::load_over(path, machine, fleets.as_deref())).await?;
@@ -91,19 +92,20 @@ impl Reloading {
         self.own.send_replace(new.own.keys.clone());
         let (starts_anew, needs_restart) = changes.at_a_start.into_iter().partition::<Vec<_>, _>(|_| starts_anew);
         self.refused.send_replace(told(&self.running.node.id, &new.own.differing, &needs_restart));
-        tracing::info!(taken = changes.taken.join(", "), "configuration read again");
-        starts_anew.iter().for_each(|key| tracing::info!("{key} has changed: the agent starts anew"));
-        needs_restart.iter().for_each(|key| tracing::warn!("{key} has changed, and needs a restart of the agent"));
+        tracing::info!(taken = changes.taken.join(", "), "configuration reloaded");
+        starts_anew.iter().for_each(|key| tracing::info!("{key} changed; restarting the agent"));
+        needs_restart.iter().for_each(|key| tracing::warn!("{key} changed and requires an agent restart"));
         Ok(ReloadView { node: self.running.node.id.clone(), taken: changes.taken, needs_restart, starts_anew })
     }
 
-    /// It cuts nobody off, and a start reads the same: with settings of the fleet that are not on disk it would not.
+    /// Returns true if a restart would interrupt no stream and would load the same configuration. It would load a
+    /// different one if the latest fleet settings are not on disk yet.
     async fn is_safe_to_start(&self, new: &Config) -> bool {
         !self.resolver.as_ref().is_some_and(|resolver| resolver.carries_streams())
             && self.read(Config::load_on).await.is_ok_and(|at_a_start| at_a_start.values == new.values)
     }
 
-    /// What the cloud said of this machine at the start is still so.
+    /// Loads the configuration on a blocking thread, reusing the instance metadata from startup.
     async fn read(
         &self,
         load: impl FnOnce(&Path, Option<Machine>) -> Result<Config, ConfigErrors> + Send + 'static,
@@ -117,23 +119,26 @@ impl Reloading {
         let config = &self.running;
         self.followers.iter().for_each(|follow| follow(config));
         if config.access.is_some() && config.mediamtx.rendered.file.is_none() {
-            tracing::info!("MediaMTX has its users from mediamtx.yml: after a change of them, render that file, too");
+            tracing::info!("the agent does not manage mediamtx.yml; if users changed, run `mtxfleet render mediamtx` to \
+             update that file");
         }
         if self.node.send(Event::Reloaded(Box::new((self.settings)(config)))).await.is_ok() {
-            // Whoever is answered now and orders something gets it by the new settings.
+            // Wait until the node has the new settings, so that they apply to any request that follows the reload
+            // response.
             let _permit = self.node.reserve().await;
         }
     }
 }
 
-/// A password ends then. Where the configuration was refused at that moment, it is tried again.
+/// Sleeps until the next password expires. If that time has passed because the reload failed, sleeps for the retry
+/// interval.
 async fn until(end: Option<UnixMillis>) {
     let Some(end) = end else { return std::future::pending().await };
     let left = end.since(Clock::wall());
     tokio::time::sleep(if left.is_zero() { TRY_AGAIN } else { left }).await;
 }
 
-/// What the cloud said of this machine, where it did.
+/// Returns the instance metadata in the configuration, if the driver is AWS.
 pub(super) fn machine_of(config: &Config) -> Option<Machine> {
     match &config.cloud.as_ref()?.driver {
         CloudDriver::Aws(aws) => Some(aws.machine.clone()),
@@ -141,14 +146,15 @@ pub(super) fn machine_of(config: &Config) -> Option<Machine> {
     }
 }
 
-/// What there is to say of a configuration that is good.
+/// Returns the problems to report for a valid configuration: overridden fleet settings, and keys that await a restart.
 pub(super) fn told(node: &NodeId, own_way: &[String], needs_restart: &[String]) -> Vec<Finding> {
     let named = |kind: &Kind, keys: &[String]| (!keys.is_empty()).then(|| kind.found(node, keys.join(", ")));
     let told = [named(&kinds::SETTINGS_DIFFER, own_way), named(&kinds::RESTART_NEEDED, needs_restart)];
     told.into_iter().flatten().collect()
 }
 
-/// File, line and key of the first error. Everybody reads the verdict, and the rest may repeat a secret.
+/// Returns the file, line and key of the first error. The message is omitted, because it may quote a secret and the
+/// health summary is public.
 fn place(errors: &str) -> String {
     let first = errors.lines().next().unwrap_or_default();
     first.splitn(3, ": ").take(2).collect::<Vec<_>>().join(": ")

@@ -1,4 +1,5 @@
-//! `mtxfleet render`: the files that MediaMTX and HAProxy start with.
+//! `mtxfleet render` generates the configuration files for MediaMTX and HAProxy. The `mediamtx-config` crate produces
+//! the text.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -16,101 +17,103 @@ use crate::edge::server_file::{Composed, Refusal, SECRET, accepts, compose, find
 pub struct Render {
     #[command(subcommand)]
     what: What,
-    /// Write this file instead of standard output: whole or not at all, and not when it would be the same, since MediaMTX
-    /// closes streams at each change of its file. Nor when MediaMTX refuses it, where that is installed.
+    /// Write to this file atomically instead of to standard output. An unchanged file is not touched, because MediaMTX
+    /// closes streams whenever its file changes. If MediaMTX is installed, it validates the new file first.
     #[arg(long, global = true, value_name = "FILE")]
     output: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum What {
-    /// mediamtx.yml for the node of an agent's configuration.
+    /// Generate mediamtx.yml from an agent's configuration.
     Mediamtx(Box<Mediamtx>),
-    /// haproxy.cfg for the two clusters.
+    /// Generate haproxy.cfg for the ingestion and distribution nodes.
     Haproxy(Box<HaproxyFlags>),
 }
 
 #[derive(Debug, Default, clap::Args)]
 struct Mediamtx {
-    /// The agent's configuration, a TOML file.
+    /// Path to the agent's TOML configuration file.
     #[arg(long, default_value = "/etc/mtxfleet/agent.toml")]
     config: PathBuf,
-    /// Address of the RTSP server [default: 0.0.0.0 (`[::]` where `node.advertise` is IPv6) and the port of `mediamtx.rtsp`].
+    /// RTSP listen address [default: the port of `mediamtx.rtsp` on 0.0.0.0, or on `[::]` if `node.advertise` is IPv6].
     #[arg(long)]
     rtsp: Option<SocketAddr>,
-    /// Distribution: serve HLS at this address.
+    /// Serve HLS on this address (distribution nodes only).
     #[arg(long)]
     hls: Option<SocketAddr>,
-    /// Distribution: serve WebRTC, its signalling (WHEP) at this address.
+    /// Serve WebRTC signalling (WHEP) on this address (distribution nodes only).
     #[arg(long, requires = "webrtc_media")]
     webrtc: Option<SocketAddr>,
-    /// Distribution: UDP address of WebRTC's media.
+    /// UDP address for WebRTC media (distribution nodes only).
     #[arg(long)]
     webrtc_media: Option<SocketAddr>,
-    /// Distribution: TCP address of WebRTC's media, for viewers whose network lets no UDP through.
+    /// TCP address for WebRTC media, for viewers whose network blocks UDP (distribution nodes only).
     #[arg(long, requires = "webrtc")]
     webrtc_media_tcp: Option<SocketAddr>,
-    /// Distribution: this node's public address, for WebRTC's media.
+    /// Public address to advertise for WebRTC media (distribution nodes only).
     #[arg(long)]
     webrtc_public: Vec<String>,
-    /// Ingestion: folder of the rolling recording [default: `mediamtx.recording_dir`, else
+    /// Directory for the rolling recording (ingestion nodes only) [default: `mediamtx.recording_dir`, or
     /// /var/lib/mtxfleet/recordings].
     #[arg(long)]
     recordings: Option<PathBuf>,
-    /// Ingestion: do not record.
+    /// Disable recording (ingestion nodes only).
     #[arg(long, conflicts_with = "recordings")]
     no_recordings: bool,
 }
 
 #[derive(Debug, clap::Args)]
 struct HaproxyFlags {
-    /// This load balancer's name, different for each: phase 2 of a drain waits for it by this name.
+    /// Unique name of this load balancer. Phase 2 of a drain waits for it by this name.
     #[arg(long)]
     name: String,
-    /// Where cameras connect.
+    /// Address to listen on for cameras that publish over RTSP.
     #[arg(long, requires = "ingestion")]
     ingestion_bind: Option<SocketAddr>,
-    /// Where RTSP readers connect.
+    /// Address to listen on for RTSP viewers and workers.
     #[arg(long, requires = "distribution")]
     distribution_bind: Option<SocketAddr>,
-    /// An ingestion node, NAME=RTSP_IP:PORT=AGENT_CHECK_IP:PORT; repeat for each.
+    /// An ingestion node, as NAME=RTSP_IP:PORT=AGENT_CHECK_IP:PORT. Repeat for each node.
     #[arg(long, requires = "ingestion_bind")]
     ingestion: Vec<String>,
-    /// A distribution node, in the same form; repeat for each.
+    /// A distribution node, as NAME=RTSP_IP:PORT=AGENT_CHECK_IP:PORT. Repeat for each node.
     #[arg(long, requires = "distribution_bind")]
     distribution: Vec<String>,
-    /// The nodes' RTSP servers speak TLS only (`rtspEncryption: strict`), at the ports given here: HAProxy speaks it with them, and its
-    /// clients need not.
+    /// Connect to the nodes' RTSP ports over TLS, for nodes with `rtspEncryption: strict`. Clients can still use plain
+    /// RTSP.
     #[arg(long)]
     tls_nodes: bool,
     #[command(flatten)]
     players: PlayerPorts,
-    /// Where workers connect that reach no agent: to be given to them as `agents`.
+    /// Address to listen on for workers that cannot reach an agent directly. Pass it to those workers as `agents`.
     #[arg(long)]
     agents_bind: Option<SocketAddr>,
-    /// The port of the agent's HTTP API on every node.
+    /// Port of the agent's HTTP API on all nodes.
     #[arg(long, default_value_t = 8780)]
     agents_port: u16,
-    /// Certificate and key in one PEM file: HLS, WHEP and agents are then served through TLS alone.
+    /// PEM file with a certificate and its key. HLS, WHEP and the agent API are then served over TLS only.
     #[arg(long, value_name = "FILE")]
     certificate: Option<PathBuf>,
-    /// Where RTSP is read through TLS, beside --distribution-bind.
+    /// Address to listen on for viewers that use RTSP over TLS, in addition to --distribution-bind.
     #[arg(long, requires = "certificate")]
     rtsps_bind: Option<SocketAddr>,
-    /// Where cameras publish through TLS, beside --ingestion-bind.
+    /// Address to listen on for cameras that use RTSP over TLS, in addition to --ingestion-bind.
     #[arg(long, requires = "certificate")]
     ingestion_rtsps_bind: Option<SocketAddr>,
-    /// Tell RTSP and RTMP servers where clients come from, by the PROXY protocol: those that have this balancer in `access.balancers`.
+    /// Send client addresses to the nodes' RTSP and RTMP servers with the PROXY protocol. The nodes must list this
+    /// balancer in `access.balancers`.
     #[arg(long)]
     send_proxy: bool,
-    /// Connections at once; each takes two open files [default: as many as the limit on those allows].
+    /// Maximum number of concurrent connections. Each uses two file descriptors [default: as many as the open file
+    /// limit allows].
     #[arg(long)]
     max_connections: Option<u32>,
-    /// Unix socket for `show stat` and `show servers state`.
+    /// Unix socket for HAProxy's `show stat` and `show servers state` commands.
     #[arg(long)]
     stats_socket: Option<String>,
-    /// File with what `show servers state` said before a reload: without it every server, a drained one too, counts as up until
-    /// its first check.
+    /// File with the output of `show servers state`, saved before a reload. Without it, HAProxy treats drained nodes as
+    /// up until their first check.
     #[arg(long, value_name = "FILE")]
     state_file: Option<String>,
 }
@@ -121,7 +124,7 @@ impl Render {
             What::Mediamtx(mediamtx) => {
                 let path = mediamtx.config.clone();
                 let (text, mut config) = as_owner_of(&path, || mediamtx.load_and_render())?;
-                // Root runs no program that the agent's account has chosen.
+                // Root must not run a program that the agent's account could have chosen.
                 if Owner::of(&path).is_some() {
                     "mediamtx".clone_into(&mut config.mediamtx.rendered.program);
                 }
@@ -136,14 +139,15 @@ impl Render {
         if let Some(config) = config {
             let rendered = &config.mediamtx.rendered;
             if rendered.file.as_ref().is_some_and(|agents| same(&file, agents)) {
-                // It knows the cameras that are pulled here.
+                // Only the agent knows which cameras this node pulls, so do not overwrite its file.
                 return say(format!(
-                    "{shown} is written by the agent (mediamtx.file): after a change of agent.toml restart it\n"
+                    "{shown} is managed by the agent (mediamtx.file); restart the agent after you change \
+                     agent.toml\n"
                 ));
             }
-            let stays = || format!("{shown} stays as it is");
+            let stays = || format!("{shown} was not changed");
             match accepts(&rendered.program, &text).await {
-                Err(Refusal::Untried(why)) => eprintln!("note: no MediaMTX has tried the new file: {why}"),
+                Err(Refusal::Untried(why)) => eprintln!("note: the new file was not validated by MediaMTX: {why}"),
                 said => said.with_context(stays)?,
             }
             if let Some(old) = std::fs::read_to_string(&file).ok().and_then(|old| Document::parse(&old).ok()) {
@@ -153,8 +157,8 @@ impl Render {
             mode = SECRET;
         }
         let changed =
-            replace(&file, &text, mode).with_context(|| format!("{shown} stays as it is: it cannot be written"))?;
-        say(if changed { format!("{shown} is written\n") } else { format!("{shown} was like that already\n") })
+            replace(&file, &text, mode).with_context(|| format!("cannot write {shown}, so it was not changed"))?;
+        say(if changed { format!("wrote {shown}\n") } else { format!("{shown} is already up to date\n") })
     }
 }
 
@@ -163,10 +167,10 @@ fn same(one: &Path, other: &Path) -> bool {
     whole(one) == whole(other)
 }
 
-/// As `mtxfleet render mediamtx` without options prints it.
+/// Returns the same text as `mtxfleet render mediamtx` without options.
 ///
 /// # Errors
-/// When the configuration has a setting that MediaMTX would refuse.
+/// Fails if the configuration has a setting that MediaMTX would reject.
 pub(super) fn mediamtx_of(config: Config) -> anyhow::Result<String> {
     Mediamtx::default().render(config)
 }
@@ -176,7 +180,7 @@ impl Mediamtx {
         let config = Config::load(&self.config)?;
         if let Err(error) = super::tokens::write_certificate(&config) {
             let file = config.mediamtx.rendered.fleet_pem.display();
-            eprintln!("note: MediaMTX needs {file}, which the agent writes at its start: {error}");
+            eprintln!("note: cannot write {file}, which MediaMTX needs; the agent will write it on startup: {error}");
         }
         Ok((self.render(config.clone())?, config))
     }
@@ -246,19 +250,20 @@ const fn frontend(bind: SocketAddr, servers: Vec<Server>) -> Frontend {
     Frontend { bind, servers }
 }
 
-/// The same nodes, another of their protocols, which they speak plainly.
+/// Returns the same nodes with another port and without TLS.
 fn at_port(servers: &[Server], port: u16) -> Vec<Server> {
     let host = |server: &Server| server.address.rsplit_once(':').map_or("", |(host, _)| host).to_owned();
     servers.iter().map(|server| Server::new(&server.name, format!("{}:{port}", host(server)), server.agent)).collect()
 }
 
 fn server(text: &str) -> anyhow::Result<Server> {
-    let form = "write NAME=RTSP_IP:PORT=AGENT_CHECK_IP:PORT";
+    let form = "use NAME=RTSP_IP:PORT=AGENT_CHECK_IP:PORT";
     let [name, address, agent] = text.split('=').collect::<Vec<_>>()[..] else {
-        bail!("{text:?} is no node; {form}");
+        bail!("invalid node {text:?}; {form}");
     };
-    // HAProxy looks a name up once, when it starts: a node whose name is not known then would be left out for good.
-    let ip_and_port = |text: &str| text.parse().with_context(|| format!("{text:?} is no IP:PORT; {form}"));
+    // Require IP addresses. HAProxy resolves a name only at startup, and permanently omits a node whose name does not
+    // resolve then.
+    let ip_and_port = |text: &str| text.parse().with_context(|| format!("{text:?} is not an IP:PORT address; {form}"));
     let (address, agent): (SocketAddr, SocketAddr) = (ip_and_port(address)?, ip_and_port(agent)?);
     Ok(Server::new(name, address, agent))
 }
@@ -284,7 +289,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_wrong_configuration_leaves_the_file_that_is_there() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let (config, output) = (folder.path().join("agent.toml"), folder.path().join("rendered.yml"));
         let good = include_str!("../../../docs/ref/agent.toml").to_owned() + "[mediamtx]\nfile = \"mediamtx.yml\"\n";
         let render = async |text: &str, output: &Path| {
@@ -302,19 +307,19 @@ mod tests {
         if find("mediamtx", "own settings that MediaMTX refuses").is_some() {
             std::fs::write(folder.path().join("own.yml"), "hlsVariant: none\n").expect("written");
             let own = good.clone() + "own_settings = \"own.yml\"\n";
-            let refused = format!("{:#}", render(&own, &output).await.expect_err("MediaMTX would end"));
-            assert!(refused.contains("rendered.yml stays as it is: MediaMTX refuses it"), "{refused}");
+            let refused = format!("{:#}", render(&own, &output).await.expect_err("MediaMTX would exit on this setting"));
+            assert!(refused.contains("rendered.yml was not changed: MediaMTX"), "{refused}");
             assert_eq!(std::fs::read_to_string(&output).expect("there"), before);
         }
 
         let agents = folder.path().join("mediamtx.yml");
-        render(&good, &agents).await.expect("nothing is to be done");
-        assert!(!agents.exists(), "the agent writes it");
+        render(&good, &agents).await.expect("the command succeeds without writing");
+        assert!(!agents.exists(), "only the agent may write this file");
     }
 
     #[test]
     fn programs_of_the_machine_read_what_mediamtx_says_until_access_says_who_may() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let file = folder.path().join("agent.toml");
         let anyone = |access: &str| {
             let key = "0f".repeat(32);
@@ -327,7 +332,7 @@ mod tests {
         };
         let user = "[[access.user]]\nname = \"a\"\npassword = \"sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=\"\npublish = [\"*\"]\n";
         assert_eq!(anyone(user), 0);
-        assert_eq!(anyone(""), 2, "cameras, and this machine");
+        assert_eq!(anyone(""), 2, "one entry for cameras and one for local programs");
     }
 
     #[test]
@@ -368,6 +373,6 @@ mod tests {
         let through_tls: Vec<&str> = text.lines().filter(|line| line.ends_with(" ssl check-ssl verify none")).collect();
         assert!(matches!(through_tls[..], [one] if one.contains(" 10.0.0.7:8322 ")), "{through_tls:?}");
         let named = super::server("dist-1=dist-1.example:8554=10.0.0.7:8790").expect_err("a name").to_string();
-        assert!(named.contains("\"dist-1.example:8554\" is no IP:PORT; write NAME="), "{named}");
+        assert!(named.contains("\"dist-1.example:8554\" is not an IP:PORT address; use NAME="), "{named}");
     }
 }

@@ -1,4 +1,5 @@
-//! `mtxfleet settings`: what is the same for all nodes, changed at any of them.
+//! `mtxfleet settings` shows, edits and rolls back the fleet settings. Any agent accepts a change and replicates it to
+//! the others.
 
 mod file;
 mod secrets;
@@ -21,47 +22,47 @@ use super::revoked::Ended;
 use super::table::Table;
 use crate::edge::settings::closed;
 
-/// One byte more than agents take: a longer file is refused, not cut.
+/// One byte more than agents accept, so that an oversized file is rejected instead of truncated.
 const LARGEST: u64 = (1 << 20) + 1;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Settings {
-    /// Print the settings or an earlier version, with secrets hidden. `settings edit --from` accepts the output.
+/// Print the settings or an earlier version, with secrets hidden. `settings edit --from` accepts the output.
     Show {
-        /// Its number in the history [default: the newest].
+        /// A version from `mtxfleet settings history` [default: the latest].
         version: Option<String>,
-        /// With passwords and tokens.
+        /// Include passwords and tokens.
         #[arg(long)]
         secrets: bool,
         #[command(flatten)]
         access: AgentAccess,
     },
-    /// Change the settings in an editor ($VISUAL, $EDITOR or vi).
+    /// Edit the fleet settings in $VISUAL, $EDITOR or vi.
     Edit {
-        /// Take the whole text from this file instead; `-` is standard input.
+        /// Replace the settings with this file instead of opening an editor. Use `-` for standard input.
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
-        /// Apply the file even if the settings have changed since `settings show` printed it.
+/// Apply the file even if the settings have changed since `settings show` printed it.
         #[arg(long, requires = "from")]
         force: bool,
-        /// For the history.
+/// Reason to record in the history.
         #[arg(long, default_value = "")]
         why: String,
         #[command(flatten)]
         access: AgentAccess,
     },
-    /// Show who changed them, when and why.
+    /// List the versions of the fleet settings, with author, time and reason.
     History(Listing),
-    /// Have a version of before hold again.
+    /// Roll the fleet settings back to an earlier version.
     Restore {
-        /// Its number in the history.
+        /// A version from `mtxfleet settings history`.
         version: String,
         #[command(flatten)]
         access: AgentAccess,
     },
-    /// Leave changes that were lost to others made at the same time.
+    /// Discard changes that lost to a concurrent change, and stop reporting them.
     Settle(AgentAccess),
-    /// Make the fleet's what this machine's agent.toml says of it, and take it out of that file.
+    /// Move the fleet-wide keys from this machine's agent.toml into the fleet settings.
     Adopt(super::adopt::Adopt),
 }
 
@@ -80,14 +81,17 @@ impl Settings {
     }
 }
 
+
+
 async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> anyhow::Result<()> {
-    // The input is read first, because it may come from a slow pipe.
+// The input is read first, because it may come from a slow pipe.
+
     let given = file.map(|file| input::text(&file, LARGEST)).transpose()?;
     let current = api.settings(None).await?;
     let SettingsView { version, text, own } = current.clone();
     let from = version.map(|version| version.version);
     if !own.is_empty() {
-        eprintln!("note: this node has these in its own agent.toml, where they hold: {}", own.join(", "));
+        eprintln!("note: this node's agent.toml overrides these fleet settings: {}", own.join(", "));
     }
     if let Some(file) = given.as_deref().map(SettingsFile::parse) {
         let base = match file.stale_base(&current) {
@@ -98,23 +102,23 @@ async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> any
         note_kept_access(&text, &new);
         return order(api, order_of(from, new, why, Vec::new())).await;
     }
-    ensure!(std::io::stdin().is_terminal(), "there is no terminal for an editor; give the text with --from FILE");
+    ensure!(std::io::stdin().is_terminal(), "cannot open an editor without a terminal; pass the new settings with --from FILE");
     let file = Edited::new(&text)?;
     loop {
         let new = file.edit()?;
         if new == text {
-            return say("Nothing has changed.\n");
+            return say("No changes.\n");
         }
         note_kept_access(&text, &new);
         let began = Instant::now();
         let order = order_of(from.clone(), new, why.clone(), Vec::new());
         let error = match api.order_settings(&order).await {
             Ok(Some(made)) => return told(api, &made.version, began).await,
-            Ok(None) => return Err(Exit::Refused.with(format!("{MEANWHILE}; your text is in {}", file.keep()))),
+            Ok(None) => return Err(Exit::Refused.with(format!("{MEANWHILE}; your edits are saved in {}", file.keep()))),
             Err(error) => error,
         };
         if exit::of(&error) != Some(Exit::Refused) || !again(&error)? {
-            return Err(error.context(format!("your text is in {}", file.keep())));
+            return Err(error.context(format!("your edits are saved in {}", file.keep())));
         }
     }
 }
@@ -126,11 +130,10 @@ fn note_kept_access(current: &str, new: &str) {
             "note: the new settings have no [access] section, so the current one is kept; to open the fleet, set access.open = true"
         );
     }
-}
+}const MEANWHILE: &str = "the settings changed while you were editing, and saving would undo that change; start again from the \
+ latest version";
 
-const MEANWHILE: &str = "the settings were changed meanwhile, and yours would undo that: begin again";
-
-/// Whether the editor is to be opened again.
+/// Prints the error and asks whether to reopen the editor.
 fn again(error: &anyhow::Error) -> anyhow::Result<bool> {
     let answer = input::answer(&format!("{error}\nEdit again? [Y/n] "))?;
     Ok(answer.is_some_and(|line| !line.trim().starts_with(['n', 'N'])))
@@ -156,7 +159,8 @@ async fn told(api: &Api, version: &SettingsId, began: Instant) -> anyhow::Result
             if ended.count > 0 { say(format!("{ended}\n")) } else { Ok(()) }
         }
         None => Err(Exit::Refused.with(format!(
-            "another change was made at the same moment and holds; `mtxfleet settings restore {version}` has yours hold"
+            "a concurrent change took precedence; run `mtxfleet settings restore {version}` to apply yours \
+             instead"
         ))),
     }
 }
@@ -166,9 +170,9 @@ async fn history(api: &Api, json: bool) -> anyhow::Result<()> {
     if json {
         return say_json(&all);
     }
-    let mut table = Table::new(&["VERSION", "WHEN", "WHO", "WHY"]);
+    let mut table = Table::new(&["VERSION", "TIME", "AUTHOR", "REASON"]);
     for SettingsVersion { version, at, by, why, lost, .. } in all {
-        let why = if lost { format!("{why} (LOST to another change)") } else { why };
+        let why = if lost { format!("{why} (LOST to a concurrent change)") } else { why };
         table.row(vec![version.to_string(), at.to_rfc3339(), by, why]);
     }
     say(table)
@@ -180,7 +184,7 @@ async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
     note_kept_access(&current.text, &old.text);
     let now = current.version.map(|version| version.version);
     let Some(SettingsVersion { version, lost, .. }) = old.version else { bail!("there is no version {name}") };
-    let why = format!("as in version {version}");
+    let why = format!("restored version {version}");
     order(api, order_of(now, old.text, why, if lost { vec![version] } else { Vec::new() })).await
 }
 
@@ -188,21 +192,21 @@ async fn settle(api: &Api) -> anyhow::Result<()> {
     let all = api.settings_history().await?;
     let lost: Vec<SettingsId> = all.into_iter().filter(|version| version.lost).map(|lost| lost.version).collect();
     if lost.is_empty() {
-        return say("No change is lost.\n");
+        return say("There are no lost changes.\n");
     }
     let SettingsView { version, text, .. } = api.settings(None).await?;
     let named: Vec<&str> = lost.iter().map(SettingsId::as_str).collect();
-    let why = format!("without {}", named.join(", "));
+    let why = format!("discarded {}", named.join(", "));
     order(api, order_of(version.map(|version| version.version), text, why, lost)).await
 }
 
-/// A file for this user only, gone when it is dropped.
+/// A temporary file that only the current user can read. It is deleted on drop.
 struct Edited(tempfile::TempPath);
 
 impl Edited {
     fn new(text: &str) -> anyhow::Result<Self> {
         let mut file = tempfile::Builder::new().prefix("mtxfleet-settings-").suffix(".toml").tempfile()?;
-        let help = "# The same for all nodes; keys of agent.toml, which docs/ref/config.md has.\n";
+        let help = "# Fleet settings apply to all nodes. They use the same keys as agent.toml; see docs/ref/config.md.\n";
         file.write_all(if text.is_empty() { help } else { text }.as_bytes())?;
         Ok(Self(file.into_temp_path()))
     }
@@ -210,9 +214,9 @@ impl Edited {
     fn edit(&self) -> anyhow::Result<String> {
         let named = |key: &str| std::env::var(key).ok().filter(|editor| !editor.is_empty());
         let editor = named("VISUAL").or_else(|| named("EDITOR")).unwrap_or_else(|| "vi".to_owned());
-        // With arguments, as in `code --wait`.
+        // Use a shell, because the editor command may have arguments, as in `code --wait`.
         let ended = Command::new("sh").arg("-c").arg(format!("{editor} \"$1\"")).arg("sh").arg(&self.0).status()?;
-        ensure!(ended.success(), "the editor {editor} failed: nothing is changed");
+        ensure!(ended.success(), "the editor {editor} failed, so nothing was changed");
         Ok(std::fs::read_to_string(&self.0)?)
     }
 

@@ -1,4 +1,4 @@
-//! `mtxfleet status`: whether all is well with the fleet, and its nodes, as one agent sees them.
+//! `mtxfleet status` prints the fleet's health summary and a table of its nodes, as one agent sees them.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ use super::health;
 use super::output::{again, say, say_json, tell};
 use super::table::{Table, known};
 
-/// Between two pictures of `--watch`.
+/// How often `--watch` refreshes the output.
 const EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub struct Status {
     #[command(flatten)]
     listing: Listing,
-    /// The verdict alone: exit 0 when all is well, 4 with a warning, 5 when something is critical.
+    /// Print only the health summary. Exit with 0 if healthy, 4 on a warning and 5 on a critical problem.
     #[arg(long, conflicts_with = "watch")]
     check: bool,
-    /// Again every second, until it is interrupted.
+    /// Refresh every second until interrupted.
     #[arg(long, conflicts_with = "json")]
     watch: bool,
 }
@@ -41,10 +41,10 @@ impl Status {
     }
 }
 
-/// Until nobody reads it any more.
+/// Refreshes the status until standard output is closed.
 async fn watch(api: &Api, every: Duration) -> anyhow::Result<()> {
     loop {
-        // One that does not answer may be starting again.
+        // Show the error and continue, because the agent may be restarting.
         again(look(api).await.unwrap_or_else(|error| format!("{error:#}\n")))?;
         tokio::time::sleep(every).await;
     }
@@ -55,7 +55,7 @@ fn check(health: &HealthView, json: bool) -> anyhow::Result<()> {
     match health.severity() {
         Severity::Critical => Err(Exit::Critical.with("")),
         Severity::Warning => Err(Exit::Warning.with("")),
-        // One that has just started does not know.
+        // An agent that has just started cannot assess the fleet's health yet.
         Severity::Note if !health.well => Err(Exit::Warning.with("")),
         Severity::Note => Ok(()),
     }
@@ -64,7 +64,7 @@ fn check(health: &HealthView, json: bool) -> anyhow::Result<()> {
 async fn look(api: &Api) -> anyhow::Result<String> {
     let (fleet, health, balancers) = tokio::join!(api.fleet(), api.health(), api.balancers());
     let verdict =
-        health.map_or_else(|error| format!("no verdict: {error:#}\n\n"), |health| health::render(&health) + "\n");
+        health.map_or_else(|error| format!("health summary unavailable: {error:#}\n\n"), |health| health::render(&health) + "\n");
     Ok(verdict + &render(&fleet?) + &served(&Through::of(&balancers, None)))
 }
 
@@ -90,10 +90,11 @@ fn render(fleet: &FleetView) -> String {
         .column("CPU", |member| figure(member, |load| Some(format!("{:.0} %", load.cpu? * 100.0))))
         .column("REDIS", |member| figure(member, |load| Some(if load.redis? { "yes" } else { "no" })))
         .column("DRAIN", |member| known(drain(member)));
-    format!("fleet {} as {} sees it, {} node(s)\n\n{}", fleet.cluster, fleet.seen_by, fleet.members.len(), shown.table)
+    let nodes = super::output::counted(fleet.members.len(), "node");
+    format!("fleet {} as seen by {}, {nodes}\n\n{}", fleet.cluster, fleet.seen_by, shown.table)
 }
 
-/// What a dead node said last is no longer so.
+/// Formats one metric of a node. A dead node's last report is stale, so its metrics are shown as unknown.
 fn figure<T: std::fmt::Display>(member: &MemberView, of: fn(&LoadReport) -> Option<T>) -> String {
     known(member.load.as_ref().filter(|_| member.liveness != Liveness::Dead).and_then(of))
 }
@@ -111,14 +112,14 @@ const fn server(health: &ServerHealth) -> &'static str {
     match health {
         ServerHealth::Unknown => "unknown",
         ServerHealth::Up => "up",
-        ServerHealth::Away(_) => "away",
-        ServerHealth::Odd(_) => "odd",
+        ServerHealth::Away(_) => "down",
+        ServerHealth::Odd(_) => "error",
     }
 }
 
 fn drain(member: &MemberView) -> Option<String> {
     let phase = member.drain.as_ref().map(|drain| format!("{}/5 {}", drain.phase.number(), drain.phase));
-    phase.or_else(|| member.moves.as_ref().map(|_| "hands cameras over".to_owned()))
+    phase.or_else(|| member.moves.as_ref().map(|_| "handing over cameras".to_owned()))
 }
 
 #[cfg(test)]
@@ -144,7 +145,7 @@ mod tests {
     async fn a_fleet_is_shown_without_its_verdict_and_why() {
         let fleet = async || Json(json!({ "cluster": "a", "seen_by": "d1", "at": 1, "members": [] }));
         let shown = look(&agent(Router::new().route("/v1/fleet", get(fleet))).await).await.expect("it answers");
-        assert!(shown.starts_with("no verdict: the agent answers 404") && shown.contains("fleet a as d1"), "{shown}");
+        assert!(shown.starts_with("health summary unavailable: the agent returned 404") && shown.contains("fleet a as seen by d1"), "{shown}");
     }
 
     #[tokio::test]
@@ -155,7 +156,7 @@ mod tests {
             StatusCode::INTERNAL_SERVER_ERROR
         };
         let api = agent(Router::new().fallback(fails).with_state(asked)).await;
-        // Of three questions each.
+        // Each refresh makes three requests.
         let three_looks = async {
             for _ in 0..9 {
                 asks.recv().await.expect("the agent is there");

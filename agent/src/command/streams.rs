@@ -1,4 +1,4 @@
-//! `mtxfleet streams`: every stream, where it comes from and who reads it where.
+//! `mtxfleet streams` lists every stream with its owner and its readers on each node.
 
 use mtxfleet_wire::{StreamName, StreamView, Through};
 
@@ -14,7 +14,7 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         return say_json(&streams);
     }
     streams.sort_by_key(|view| (view.stream.name.clone(), !view.stream.owned, !view.stream.ready, view.node.clone()));
-    // Of a camera that delivers nothing that is the node that asks it.
+    // For a camera that sends no data, the owner is the node that is trying to pull it.
     let has = |view: &&StreamView| view.stream.owned || view.why.is_some();
     let owner = |name: &StreamName| streams.iter().filter(has).find(|v| v.stream.name == *name).map(|v| &v.node);
     let (balancers, now) = (api.balancers().await, Clock::wall());
@@ -34,6 +34,6 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         .column("READERS", |view| view.stream.readers)
         .column("AGE", |view| known((view.stream.since.0 > 0).then(|| age(now.since(view.stream.since)))))
         .column("BALANCERS", |view| known(through(view)))
-        .column("WHY NOT", |view| view.why.as_ref().map(ToString::to_string).unwrap_or_default());
+        .column("PROBLEM", |view| view.why.as_ref().map(ToString::to_string).unwrap_or_default());
     say(shown.table)
 }

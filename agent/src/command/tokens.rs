@@ -1,4 +1,5 @@
-//! Secrets as files beside `agent.toml`: tokens of the fleet's settings for people and their programs, and MediaMTX's certificate.
+//! Writes secrets to files in the directory of `agent.toml`: the API tokens from the fleet settings, for operators and
+//! workers to read, and MediaMTX's certificate.
 
 use std::path::Path;
 
@@ -7,10 +8,10 @@ use mtxfleet_tls::Identity;
 use crate::config::{ClusterTls, Config, Secret};
 use crate::edge::server_file::{SECRET, replace};
 
-/// Where the node's own file has tokens, or names such files, nothing is written.
+/// Writes the certificate and token files. Skips a token that the node's own configuration sets, directly or as a file.
 pub(super) fn write_down(agent_toml: &Path, config: &Config) {
     if let Err(error) = write_certificate(config) {
-        tracing::warn!(file = %config.mediamtx.rendered.fleet_pem.display(), %error, "MediaMTX's certificate is not written there");
+        tracing::warn!(file = %config.mediamtx.rendered.fleet_pem.display(), %error, "cannot write MediaMTX's certificate");
     }
     let Config { http, own, .. } = config;
     for (key, name, tokens) in
@@ -22,12 +23,13 @@ pub(super) fn write_down(agent_toml: &Path, config: &Config) {
         let text: String = tokens.iter().map(|token| format!("{}\n", Secret::expose(token))).collect();
         let file = agent_toml.with_file_name(name);
         if let Err(error) = replace(&file, &text, 0o600) {
-            tracing::warn!(file = %file.display(), %error, "the fleet's token is not written there");
+            tracing::warn!(file = %file.display(), %error, "cannot write the token file");
         }
     }
 }
 
-/// Before MediaMTX gets a file that names it. It follows a change by itself.
+/// Writes MediaMTX's certificate. Call this before writing a MediaMTX file that refers to it. MediaMTX reloads a
+/// changed certificate automatically.
 pub(super) fn write_certificate(config: &Config) -> std::io::Result<()> {
     if config.cluster.tls != ClusterTls::Off {
         replace(

@@ -1,4 +1,4 @@
-//! `mtxfleet undrain`: cancel a drain, or bring a drained node back.
+//! `mtxfleet undrain` cancels a drain or returns a drained node to service.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::api::{Api, OfNode, wait_for};
 use super::drain::refused;
 use super::output::tell;
 
-/// Others hear of it within a second. Its MediaMTX may only be starting.
+/// How long to wait for the node to serve again. Peers notice within a second, but its MediaMTX may still be starting.
 const BACK_WITHIN: Duration = Duration::from_secs(30);
 
 pub async fn run(flags: OfNode) -> anyhow::Result<()> {
@@ -20,14 +20,15 @@ pub async fn run(flags: OfNode) -> anyhow::Result<()> {
             wait_back(&node, &view.node).await?;
             tell(flags.json, &view, format!("{} is back in service\n", view.node))
         }
-        Err(refusal) => refused("nothing changed", &refusal, flags.json),
+        Err(refusal) => refused("cannot undrain", &refusal, flags.json),
     }
 }
 
-/// Until all nodes of its role count it among those that serve: before, they refuse to be drained themselves.
+/// Waits until every node of the same role sees this node as serving. Until then, those nodes might refuse their own
+/// drains because too few nodes would remain.
 ///
 /// # Errors
-/// It does not serve in time.
+/// Fails if the node is not serving within the timeout.
 pub(super) async fn wait_back(agent: &Api, node: &NodeId) -> anyhow::Result<()> {
     let serves = |member: &MemberView| {
         let is_well = |load: &mtxfleet_wire::LoadReport| load.state == NodeState::Active && load.is_well();
@@ -39,11 +40,11 @@ pub(super) async fn wait_back(agent: &Api, node: &NodeId) -> anyhow::Result<()> 
         let back = fleet.members.iter().find(|member| serves(member))?;
         let of_role = |member: &&MemberView| member.liveness == Liveness::Alive && role(member) == role(back);
         let ask = async |member: &MemberView| agent.within(&fleet, &member.node).ok()?.fleet().await.ok();
-        // Whoever cannot be asked from here is left out.
+        // Skip nodes that this machine cannot reach.
         let seen = join_all(fleet.members.iter().filter(of_role).map(ask)).await;
         seen.iter().flatten().all(|fleet| fleet.members.iter().any(serves)).then_some(())
     };
-    let is_late = || format!("{node} is drained no more, and does not serve yet; `mtxfleet status` says why");
+    let is_late = || format!("{node} is no longer drained but is not serving yet; run `mtxfleet status` for the reason");
     wait_for(BACK_WITHIN, is_back).await.with_context(is_late)
 }
 
@@ -59,7 +60,7 @@ mod tests {
     use super::*;
     use crate::command::api::AgentAccess;
 
-    /// Whoever is asked first has the node back at once, the other after this many answers.
+    /// The first agent reports the node as active immediately. The second does so after this many responses.
     const LATE: usize = 3;
 
     #[tokio::test]
@@ -96,7 +97,7 @@ mod tests {
             tokio::spawn(async move { axum::serve(listener, routes).await });
         }
         let access = AgentAccess { agent: Some(urls[0].clone()), token_file: None };
-        run(OfNode { node: None, json: true, access }).await.expect("it is back");
+        run(OfNode { node: None, json: true, access }).await.expect("the node returns to service");
         assert_eq!(asked.load(Ordering::Relaxed), LATE + 1);
     }
 }

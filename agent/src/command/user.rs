@@ -1,4 +1,5 @@
-//! `mtxfleet user`: who may publish and watch, on all nodes.
+//! `mtxfleet user` manages the users that may publish and watch streams. Users are stored in the fleet settings, so
+//! they apply to all nodes.
 
 use anyhow::{Context as _, ensure};
 use mtxfleet_sys::rfc3339;
@@ -15,43 +16,46 @@ use super::{input, table};
 use crate::config::{password, units};
 use crate::edge::clock::Clock;
 
-/// Characters of a password that nobody takes for others, and that cameras and URLs take.
+/// The alphabet of generated passwords. It omits look-alike characters, and is safe in URLs and camera forms.
 const LETTERS: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
-/// Some cameras take no more than 16 characters. These have 80 bits.
+/// The length of generated passwords, which gives 80 bits. Some cameras accept no more than 16 characters.
 const LENGTH: usize = 16;
 
-/// What may be done with which streams.
+/// The permission keys of a user. Each key lists the streams that it applies to.
 const RIGHTS: [&str; 3] = ["publish", "watch", "recordings"];
 
 #[derive(Debug, clap::Subcommand)]
 pub enum User {
-    /// Add a user, and print what to type into the camera or player.
+    /// Add a user and print the URLs to enter in the camera or player.
     Add {
+        /// Name of the user.
         name: String,
-        /// Streams that it may publish, such as gate, 'gate/*' or '*'; repeat for others.
+        /// Streams that the user may publish, such as gate, 'gate/*' or '*'. Can be repeated.
         #[arg(long, value_name = "STREAMS")]
         publish: Vec<String>,
-        /// Streams that it may watch.
+        /// Streams that the user may watch. Can be repeated.
         #[arg(long, value_name = "STREAMS")]
         watch: Vec<String>,
-        /// Streams whose recordings it may play.
+        /// Streams whose recordings the user may play. Can be repeated.
         #[arg(long, value_name = "STREAMS")]
         recordings: Vec<String>,
         #[command(flatten)]
         access: AgentAccess,
     },
-    /// Show who may do what.
+    /// List users and their permissions.
     List(AgentAccess),
-    /// Remove a user, and disconnect its cameras and viewers.
+/// Remove a user, and disconnect its cameras and viewers.
     Remove {
+        /// Name of the user.
         name: String,
         #[command(flatten)]
         access: AgentAccess,
     },
-    /// Give a user a new password, and disconnect the sessions that use the old one.
+/// Give a user a new password, and disconnect the sessions that use the old one.
     Password {
+        /// Name of the user.
         name: String,
-        /// Keep the old password and its sessions for this long, such as 2h or 7d.
+/// Keep the old password and its sessions for this long, such as 2h or 7d.
         #[arg(long, value_name = "TIME", default_value = "0s")]
         keep: String,
         #[command(flatten)]
@@ -75,7 +79,7 @@ impl User {
 async fn add(access: &AgentAccess, name: &str, rights: [Vec<String>; 3]) -> anyhow::Result<()> {
     ensure!(
         rights.iter().any(|streams| !streams.is_empty()),
-        "what may {name} do? Give --publish '{name}/*', or --watch '*'"
+        "user {name} needs at least one permission; pass for example --publish '{name}/*' or --watch '*'"
     );
     let api = Api::new(access)?;
     let secret = new_password()?;
@@ -88,21 +92,21 @@ async fn add(access: &AgentAccess, name: &str, rights: [Vec<String>; 3]) -> anyh
     let add = |now: &SettingsView, document: &mut DocumentMut| {
         let was_open = is_open(now, document)? && !(is_waiting && now.version.is_none());
         let users = tables(document, "access.user")?;
-        ensure!(!has(users, name), "{name} is there already; `mtxfleet user password {name}` gives it a new password");
+        ensure!(!has(users, name), "user {name} already exists; run `mtxfleet user password {name}` to give it a new password");
         users.push(entry(name, &hash, &rights));
         if was_open {
-            // Whoever has no login yet is not cut off by this.
+            // Keep the fleet open, so that adding the first user does not lock out clients without credentials.
             document["access"]["open"] = value(true);
         }
         Ok(was_open)
     };
     let (was_open, who) = change(&api, &format!("user {name} added"), add).await?;
     let fleet = api.fleet().await?;
-    let mut text = format!("{name} may {}. Its password is shown this once:\n", may(&rights));
+    let mut text = format!("{name} may {}. The password is shown only once:\n", may(&rights));
     text += &to_type_in(&fleet, name, &secret, &rights[0], &rights[1]);
     text += &format!("{who}\n");
     if was_open {
-        text += "The fleet is open: others need no login yet. `mtxfleet close` changes that.\n";
+        text += "The fleet still accepts clients without credentials. Run `mtxfleet close` to require authentication.\n";
     }
     say(text)
 }
@@ -111,13 +115,13 @@ async fn list(access: &AgentAccess) -> anyhow::Result<()> {
     let now = Api::new(access)?.settings(None).await?;
     let mut shown = table::Table::new(&["USER", "PUBLISHES", "WATCHES", "RECORDINGS", "PASSWORD"]);
     for user in tables(&mut document(&now)?, "access.user")?.iter() {
-        let name = text(user, "name").unwrap_or("anybody from its networks").to_owned();
+        let name = text(user, "name").unwrap_or("(anonymous, by network)").to_owned();
         let [publishes, watches, recordings] = rights(user).map(|streams| streams.join(", "));
         let until = text(user, "until").map(|until| format!("until {until}"));
         shown.row(vec![name, publishes, watches, recordings, until.unwrap_or_default()]);
     }
     if now.own.iter().any(|key| key == "access") {
-        eprintln!("note: this node has users of its own in agent.toml, and these do not hold there");
+        eprintln!("note: this node defines its own users in agent.toml, so the users listed here do not apply to it");
     }
     say(shown)
 }
@@ -127,16 +131,15 @@ async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
     let remove = |now: &SettingsView, document: &mut DocumentMut| {
         let is_open = is_open(now, document)?;
         let users = tables(document, "access.user")?;
-        ensure!(has(users, name), "there is no user {name}; `mtxfleet user list` has all");
+        ensure!(has(users, name), "there is no user {name}; run `mtxfleet user list` to see all users");
         users.retain(|user| !is_named(user, name));
-        // Without any user it is not open again.
+        // Removing the last user must not turn authentication off.
         if document["access"].get("open").is_none() {
             document["access"]["open"] = value(false);
         }
         Ok(is_open)
     };
-    let began = Instant::now();
-    let (is_open, who) = change(&api, &format!("user {name} removed"), remove).await?;
+    let began = Instant::now();    let (is_open, who) = change(&api, &format!("user {name} removed"), remove).await?;
     let ended = Ended::wait(&api, began, Some(name)).await;
     let warning =
         if is_open { "The fleet is open, so every client still has access. Run `mtxfleet close`.\n" } else { "" };
@@ -153,9 +156,9 @@ async fn renew(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<(
     let renew = |now: &SettingsView, document: &mut DocumentMut| {
         is_open(now, document)?;
         let users = tables(document, "access.user")?;
-        // Of several passwords the newest has an entry without an end, or else the last one.
+        // A user can have several passwords. The newest is in an entry without an expiry, or else in the last entry.
         let newest = users.iter().filter(|user| is_named(user, name)).max_by_key(|user| !user.contains_key("until"));
-        let newest = newest.with_context(|| format!("there is no user {name}; `mtxfleet user list` has all"))?.clone();
+        let newest = newest.with_context(|| format!("there is no user {name}; run `mtxfleet user list` to see all users"))?.clone();
         let is_replaced =
             |user: &Table| !user.contains_key("until") || text(user, "password") == text(&newest, "password");
         let mut new = Vec::new();
@@ -170,10 +173,9 @@ async fn renew(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<(
         users.extend(new);
         Ok(rights(&newest))
     };
-    let began = Instant::now();
-    let ([publishes, watches, _], who) = change(&api, &format!("a new password for {name}"), renew).await?;
+    let began = Instant::now();    let ([publishes, watches, _], who) = change(&api, &format!("password of {name} changed"), renew).await?;
     let fleet = api.fleet().await?;
-    let mut text = format!("{name} has a new password, shown this once:\n");
+    let mut text = format!("{name} has a new password. It is shown only once:\n");
     text += &to_type_in(&fleet, name, &secret, &publishes, &watches);
     if !keep.is_zero() {
         return say(format!("{text}The old password is valid until {until}. Its sessions end then.\n{who}\n"));
@@ -183,20 +185,21 @@ async fn renew(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<(
     say(format!("{}\n", Ended::wait(&api, began, Some(name)).await))
 }
 
-/// `mtxfleet hash-password`: reads one line, and prints what `[[access.user]]` holds in the place of that password.
+/// `mtxfleet hash-password` reads a password and prints the hash to use in `[[access.user]]`.
 pub fn hash_password() -> anyhow::Result<()> {
-    let given = input::password("Password (it is shown): ", "write: echo PASSWORD | mtxfleet hash-password")?;
+    let given = input::password("Password (input is visible): ", "run: echo PASSWORD | mtxfleet hash-password")?;
     say(format!("{}\n", password::hash(&given)?))
 }
 
-/// Whether everybody gets in now.
+/// Returns true if the fleet accepts clients without credentials.
 ///
 /// # Errors
-/// Where each node's own file says who may come in: the fleet's settings change nothing there.
+/// Fails if the node's own file has an `[access]` section, which overrides the fleet settings.
 pub fn is_open(now: &SettingsView, document: &DocumentMut) -> anyhow::Result<bool> {
     ensure!(
         !now.own.iter().any(|key| key == "access"),
-        "the users stand in [access] of each node's agent.toml; `mtxfleet settings adopt` makes them the fleet's"
+        "users are defined in [access] of each node's agent.toml; run `mtxfleet settings adopt` to move \
+         them to the fleet settings"
     );
     let access = document.get("access");
     let open = access.and_then(|access| access.get("open")).and_then(|open| open.as_bool());
@@ -215,7 +218,7 @@ pub fn entry(name: &str, hash: &str, rights: &[Vec<String>; 3]) -> Table {
     user
 }
 
-/// The streams of each of [`RIGHTS`].
+/// Returns the user's streams for each of [`PERMISSIONS`].
 fn rights(user: &Table) -> [Vec<String>; 3] {
     RIGHTS.map(|right| {
         let streams = user.get(right).and_then(|streams| streams.as_array()).into_iter().flatten();
@@ -231,14 +234,14 @@ fn may(rights: &[Vec<String>; 3]) -> String {
 }
 
 /// # Errors
-/// When the machine gives no random numbers.
+/// Fails if the operating system cannot provide random bytes.
 pub fn new_password() -> anyhow::Result<String> {
     let mut bytes = [0; LENGTH];
-    getrandom::fill(&mut bytes).context("this machine gives no random numbers")?;
+    getrandom::fill(&mut bytes).context("cannot get random bytes from the operating system")?;
     Ok(bytes.iter().map(|byte| char::from(LETTERS[usize::from(byte % 32)])).collect())
 }
 
-/// A URL for each stream; the password alone for who only plays recordings.
+/// Returns a URL with credentials for each stream, or only the password if the user can only play recordings.
 fn to_type_in(fleet: &FleetView, name: &str, secret: &str, publishes: &[String], watches: &[String]) -> String {
     let mut text = String::new();
     for (role, streams) in [(Role::Ingestion, publishes), (Role::Distribution, watches)] {
@@ -247,14 +250,14 @@ fn to_type_in(fleet: &FleetView, name: &str, secret: &str, publishes: &[String],
     if text.is_empty() { format!("  {secret}\n") } else { text }
 }
 
-/// What to type in, at the first node of this role that lives.
+/// Builds an example URL that points at the first live node of `role`.
 fn url(fleet: &FleetView, role: Role, name: &str, secret: &str, streams: &str) -> String {
     let has_role = |member: &&MemberView| member.facts.as_ref().is_some_and(|facts| facts.role == role);
     let first = living(fleet).filter(has_role).min_by_key(|member| &member.node);
     let at = first.and_then(|member| member.facts.as_ref()).map_or("HOST:8554", |facts| &facts.rtsp);
     let plain = format!("rtsp://{at}/{}", streams.replace('*', "cam1"));
     let Ok(mut url) = Url::parse(&plain) else { return plain };
-    // Neither fails: there is a host.
+    // These calls cannot fail, because the URL has a host.
     _ = (url.set_username(name), url.set_password(Some(secret)));
     url.into()
 }
@@ -276,7 +279,7 @@ mod tests {
     const SOON: &str = "2001-01-01T00:00:00Z";
     const LATE: &str = "2999-01-01T00:00:00Z";
 
-    /// Anna's entries, each its password, stream and end, after she has got a new password.
+    /// Gives the user `anna` a new password and returns the resulting entries as password, stream and expiry.
     async fn renewed(entries: &[(&str, &str, Option<&str>)], keep: &str) -> Vec<String> {
         let entry = |(password, stream, until): &(&str, &str, Option<&str>)| {
             let until = until.map(|until| format!("until = {until:?}\n")).unwrap_or_default();
@@ -284,11 +287,11 @@ mod tests {
         };
         let (access, settings) = agent(&entries.iter().map(entry).collect::<String>()).await;
         renew(&access, "anna", keep).await.expect("renewed");
-        let mut document: DocumentMut = settings.lock().expect("whole").parse().expect("TOML");
+        let mut document: DocumentMut = settings.lock().expect("not poisoned").parse().expect("TOML");
         let shown = |user: &Table| {
             let password = text(user, "password").filter(|hash| !hash.contains(':')).unwrap_or("new");
             let until = text(user, "until").map(|until| if [SOON, LATE].contains(&until) { until } else { "kept" });
-            format!("{} {password} {}", rights(user)[1][0], until.unwrap_or("for good"))
+            format!("{} {password} {}", rights(user)[1][0], until.unwrap_or("permanent"))
         };
         let mut all: Vec<_> = tables(&mut document, "access.user").expect("tables").iter().map(shown).collect();
         all.sort();
@@ -298,7 +301,7 @@ mod tests {
     #[tokio::test]
     async fn a_new_password_has_the_rights_of_all_entries_and_none_of_a_password_before() {
         let entries = [("a", "gate", None), ("b", "hall", None), ("b", "roof", Some(LATE)), ("c", "yard", Some(LATE))];
-        let new = ["gate new for good".to_owned(), "hall new for good".to_owned(), format!("roof new {LATE}")];
+        let new = ["gate new permanent".to_owned(), "hall new permanent".to_owned(), format!("roof new {LATE}")];
         assert_eq!(renewed(&entries, "0s").await, new);
         let old = ["gate a kept", "hall b kept", "roof b kept", &format!("yard c {LATE}")].map(str::to_owned);
         let mut both = [&new[..], &old].concat();

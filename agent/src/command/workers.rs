@@ -1,4 +1,4 @@
-//! `mtxfleet workers`: what AI workers say of themselves: moved how often, what was lost, how far behind.
+//! `mtxfleet workers` lists the statistics that AI workers report, such as handovers, losses and backlog.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
         .column("DUPLICATES", |record| record.counters.duplicates_dropped)
         .column("REPLAYED", |record| record.counters.replayed)
         .column("BEHIND", |record| known(record.backlog_ms.map(seconds)))
-        .column("SAID", |record| format!("{} ago", age(view.at.since(record.updated))));
+        .column("REPORTED", |record| format!("{} ago", age(view.at.since(record.updated))));
     let more = if view.left_out > 0 { format!("and {} more\n", view.left_out) } else { String::new() };
     say(format!("{}{more}", shown.table))
 }

@@ -1,4 +1,5 @@
-//! The command line: what the manual and the verdict have one type is understood, and it ends as the manual says.
+//! Checks that every command in the manual, the problem remedies and the systemd units parses, and that exit codes
+//! match the manual.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,7 +21,7 @@ fn root() -> &'static Path {
 
 #[test]
 fn commands_of_the_manual_are_found_in_blocks_in_indented_lines_and_in_running_text() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     std::fs::create_dir(folder.path().join("docs")).expect("made");
     let page = "```sh\nmtxfleet a   # why\n```\nIt is `mtxfleet b`:\n\n    mtxfleet c\n";
     std::fs::write(folder.path().join("README.md"), page).expect("written");
@@ -29,7 +30,7 @@ fn commands_of_the_manual_are_found_in_blocks_in_indented_lines_and_in_running_t
     assert_eq!(texts(manual::mentioned(folder.path())), ["mtxfleet b"]);
 }
 
-/// Each command of a line with its words, as a shell takes it apart. What it would put in by `$(...)` is left out.
+/// Splits a line into commands and arguments, as a shell would. Command substitutions (`$(...)`) are dropped.
 fn apart(line: &str) -> Vec<Vec<String>> {
     let mut all = vec![vec![String::new()]];
     let (mut quote, mut inner) = (None, 0);
@@ -51,7 +52,8 @@ fn apart(line: &str) -> Vec<Vec<String>> {
     all
 }
 
-/// Why commands of this program in a line are refused. `mentioned`: without arguments that it needs, as one speaks of it.
+/// Returns the parse errors of the `mtxfleet` commands in a line. If `mentioned` is set, the command appears in prose
+/// and may omit required arguments.
 fn refused(line: &str, mentioned: bool) -> Vec<String> {
     let may_lack = mentioned || line.contains("$(");
     let mut refused = Vec::new();
@@ -90,7 +92,7 @@ fn every_problem_has_a_command_that_is_understood_and_that_the_status_page_can_c
     let (_, known) = include_str!("../../server/api/src/page/page.js").split_once("?((?:").expect("it knows commands");
     let programs: Vec<&str> = known.split(')').next().unwrap_or_default().split('|').collect();
     for kind in kinds::ALL {
-        // A role is a name that does for everything.
+        // A role name is valid for every kind of argument.
         let helps = kind.helps.replace("NAME", "ingestion");
         let command = helps.split_once(": ").map_or(&*helps, |(_, command)| command);
         let command = [", for ", ", with "].iter().fold(command, |text, end| text.split(end).next().unwrap_or(text));
@@ -109,12 +111,12 @@ fn every_command_of_the_units_is_understood_and_a_reload_checks_the_configuratio
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     assert!(
         text.contains("ExecReload=/usr/bin/mtxfleet check-config "),
-        "systemctl cannot fail with the agent's refusal"
+        "without this check, `systemctl reload` would succeed on an invalid file"
     );
 }
 
-/// Agents at `URL/WORD`, which say that the fleet is as WORD, and refuse all that they are ordered; or are busy, or have a drain
-/// that Redis has not admitted yet.
+/// Starts mock agents at `URL/MODE`. A severity as the mode reports that health and refuses all requests. The mode
+/// `busy` returns 503, and `admitting` has a drain that Redis has not admitted yet.
 async fn agents() -> String {
     let answer = async |method: Method, uri: Uri| -> (StatusCode, [(&'static str, &'static str); 1], Json<Value>) {
         let (word, address) = uri.path()[1..].split_once('/').expect("both");
@@ -159,7 +161,7 @@ async fn it_ends_with_the_codes_that_the_manual_has() {
         (format!("forget cam7 --agent {url}/well"), 3),
         (format!("streams --agent {url}/busy"), 75),
         (format!("drain --wait --agent {url}/admitting"), 75),
-        // Nobody listens there.
+        // This port is closed.
         ("status --agent http://127.0.0.1:1".to_owned(), 1),
         ("drian".to_owned(), 2),
     ] {

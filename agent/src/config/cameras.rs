@@ -1,4 +1,5 @@
-//! `[cameras]`: where the inventory of pulled cameras is, and how they move.
+//! Reads the `[cameras]` section, which says where the inventory of pulled cameras is stored and how cameras move
+//! between nodes.
 
 use std::path::PathBuf;
 
@@ -8,7 +9,7 @@ use mtxfleet_wire::Role;
 use super::section::Section;
 use crate::node::cameras::CameraSettings;
 
-/// `[cameras]`, where an inventory is named.
+/// The `[cameras]` section of a node that has an inventory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cameras {
     pub inventory: InventorySource,
@@ -19,13 +20,14 @@ pub struct Cameras {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InventorySource {
     File(PathBuf),
-    /// The hash `cameras` in the registry.
+    /// The `cameras` hash in Redis.
     Redis,
-    /// `[[camera]]` of the fleet's settings.
+    /// The `[[camera]]` tables in the fleet settings.
     Fleet,
 }
 
-/// `None`: no inventory is named, or an error was noted. `of_fleet`: there are cameras in the fleet's settings.
+/// Returns `None` if there is no inventory or the section has an error. `in_fleet_settings` is true if the fleet
+/// settings contain cameras.
 pub(super) fn cameras(
     section: &Section<'_>,
     role: Option<Role>,
@@ -33,38 +35,39 @@ pub(super) fn cameras(
     of_fleet: bool,
 ) -> Option<Cameras> {
     section.about(
-        "Ingestion nodes only: where the cameras stand that the fleet [pulls](../guide/cameras.md), and how \
-         they move.",
+        "Where the inventory of [pulled cameras](../guide/cameras.md) is stored, and how cameras move \
+         between nodes. Ingestion nodes only.",
     );
     let file = section
         .key(
             "file",
-            "The [inventory](cameras.md), in the place of the fleet's settings. It is read again when it changes.",
+            "Read the [inventory](cameras.md) from this file instead of from the fleet settings. The file \
+             is reloaded when it changes.",
         )
         .optional("/etc/mtxfleet/cameras.toml", |text| path(text).map(|path| section.folder().join(path)));
-    let redis = section.key("redis", "The inventory is [in Redis](cameras.md#in-redis) instead.").flag(false);
+    let redis = section.key("redis", "Read the inventory [from Redis](cameras.md#in-redis) instead of from the fleet settings.").flag(false);
     let password_dir = section
-        .key("password_dir", "The only folder from which a `password_file` is read that stands in Redis.")
+        .key("password_dir", "Directory for the `password_file` of cameras that are stored in Redis. Files outside it are rejected.")
         .text("passwords", |text| path(text).map(|path| section.folder().join(path)));
     let settle = section
-        .key("settle", "A node that comes takes cameras once it has been in service for so long.")
+        .key("settle", "How long a new node must be in service before it takes over cameras.")
         .duration("5s", "0s"..="10m");
     let let_go_after = section
         .key(
             "let_go_after",
-            "The next owner has delivered for so long when the old one lets go. It records from its first \
-             keyframe on: choose more than the time between two.",
+            "How long the new owner must receive a camera before the old owner disconnects. The new owner \
+             records from its first keyframe, so set this longer than the keyframe interval.",
         )
         .duration("3s", "0s"..="10m");
     if !section.are_good(&["file", "redis"]) {
         return None;
     }
     if file.is_some() && redis {
-        section.refuse("redis", "stands beside cameras.file; keep one of the two");
+        section.refuse("redis", "cannot be used together with cameras.file; remove one of them");
         return None;
     }
     if redis && !has_registry {
-        section.refuse("redis", "needs a registry; set registry.url, or name a file in cameras.file");
+        section.refuse("redis", "requires Redis; set registry.url, or use cameras.file instead");
         return None;
     }
     let inventory = match file {
@@ -75,7 +78,7 @@ pub(super) fn cameras(
     };
     if role == Some(Role::Distribution) {
         let key = if redis { "redis" } else { "file" };
-        section.refuse(key, "only ingestion nodes pull cameras; take [cameras] away here");
+        section.refuse(key, "only ingestion nodes pull cameras; remove [cameras] from this node");
     }
     Some(Cameras { inventory, password_dir, settings: CameraSettings { settle, let_go_after } })
 }

@@ -1,4 +1,4 @@
-//! `[node]` and `[cluster]`: who this node is, and which fleet it belongs to.
+//! Reads the `[node]` and `[cluster]` sections, which identify this node and the fleet that it belongs to.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use super::ClusterKey;
 use super::cloud::{INSTANCE, Machine};
 use super::section::{Section, parsed};
 
-/// `[node]`.
+/// The `[node]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeSection {
     pub id: NodeId,
@@ -20,7 +20,7 @@ pub struct NodeSection {
     pub instance: Option<InstanceId>,
 }
 
-/// `[cluster]`.
+/// The `[cluster]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cluster {
     pub name: ClusterName,
@@ -33,23 +33,23 @@ pub struct Cluster {
     pub tls: ClusterTls,
 }
 
-/// What goes through TLS between the fleet's machines, with certificates that are made of its key.
+/// Which traffic between the fleet's machines uses TLS. The certificates are derived from the cluster key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterTls {
     Off,
-    /// RTSP, and the agents' HTTP. Their plain ports stay open for others.
+    /// RTSP and the agent API use TLS. Their plain ports stay open for other clients.
     On,
-    /// HLS, WHEP and RTMP, too, which have one port each: only `mtxfleet balancer` reaches them then.
+    /// HLS, WHEP and RTMP use TLS too. They have only one port each, so only `mtxfleet balancer` can then reach them.
     All,
 }
 
 impl Cluster {
-    /// As gossip takes them: seal with the first, open with any.
+    /// Returns the keys for gossip, which encrypts with the first key and decrypts with any of them.
     pub fn keys(&self) -> Vec<[u8; 32]> {
         std::iter::once(self.key).chain(self.next_key).map(|key| *key.bytes()).collect()
     }
 
-    /// The key, and the one that replaces it: what members show is good with either.
+    /// Returns the current key and, during a rotation, the next key. Credentials derived from either are accepted.
     pub fn good_keys(&self) -> impl Iterator<Item = &ClusterKey> {
         std::iter::once(&self.key).chain(&self.next_key)
     }
@@ -62,37 +62,39 @@ impl Cluster {
     }
 }
 
-/// `machine`: what its cloud says of it, for what does not stand here.
+/// Reads `[node]`. The instance metadata in `machine` supplies defaults for unset keys.
 pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<NodeSection> {
-    section.about("Who this node is.");
+    section.about("The identity of this node.");
     let id = section
-        .key("id", "Unique in the fleet, and the same after a restart: up to 128 of `A-Z a-z 0-9 . _ - ~`.")
-        .otherwise("the machine's name")
+        .key("id", "Name of the node. It must be unique in the fleet and stable across restarts. Up to 128 characters \
+         from `A-Z a-z 0-9 . _ - ~`.")
+        .otherwise("the host name")
         .optional("dist-1", parsed::<NodeId>);
     let id = if section.has("id") { id } else { machines_name(section, machine) };
     let role = section
-        .key("role", "Cameras publish to ingestion nodes; viewers and workers read from distribution nodes.")
+        .key("role", "Cameras publish to ingestion nodes. Viewers and workers read from distribution nodes.")
         .required_choice(&[("distribution", Role::Distribution), ("ingestion", Role::Ingestion)]);
     let zone =
-        section.key("zone", "Availability zone or rack; empty when unknown.").text("", |text| Ok(text.to_owned()));
+        section.key("zone", "Availability zone or rack of this node. Leave it empty if unknown.").text("", |text| Ok(text.to_owned()));
     let state_dir = state_dir(section);
     let advertise = section.key(
         "advertise",
-        "IP address or name at which other nodes, workers and load balancers reach this node. A name must not \
-         be loopback on the node itself, as Debian has it for a machine's own.",
+        "IP address or host name at which other nodes, workers and load balancers reach this node. A host \
+         name must not resolve to loopback on the node itself, as a machine's own name does by default on \
+         Debian.",
     );
     let advertise = match machine {
         Some(machine) => advertise.optional("10.0.0.7", host).or_else(|| Some(machine.address.clone())),
         None => advertise.required("10.0.0.7", host),
     };
-    let default = "`MTXFLEET_INSTANCE` in the environment";
+    let default = "the environment variable `MTXFLEET_INSTANCE`";
     let instance = section
-        .key("instance", "What the cloud calls this machine: it ties the node to an instance of its group.")
+        .key("instance", "Cloud instance ID of this machine. It links the node to an instance in its autoscaling group.")
         .otherwise(default)
         .optional("i-0abc", parsed::<InstanceId>);
     let instance = match std::env::var(INSTANCE) {
         Ok(text) if !text.is_empty() && !section.has("instance") => InstanceId::new(text)
-            .map_err(|error| section.refuse("instance", format!("{INSTANCE} in the environment does not do: {error}")))
+            .map_err(|error| section.refuse("instance", format!("the environment variable {INSTANCE} is invalid: {error}")))
             .ok(),
         _ => instance.or_else(|| Some(machine?.instance.clone())),
     };
@@ -100,81 +102,84 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
     Some(NodeSection { id: id?, role: role?, zone, state_dir, advertise: advertise?, instance })
 }
 
-/// What its cloud calls it, or else what it calls itself.
+/// Returns the default node name: the cloud instance ID, or else the host name.
 fn machines_name(section: &Section<'_>, machine: Option<&Machine>) -> Option<NodeId> {
     let in_cloud = machine.and_then(|machine| NodeId::new(machine.instance.as_str()).ok());
     let name = in_cloud.map_or_else(|| NodeId::new(sysinfo::System::host_name().unwrap_or_default()), Ok);
-    name.map_err(|error| section.refuse("id", format!("the machine's name does not do: {error}; set node.id"))).ok()
+    name.map_err(|error| section.refuse("id", format!("the host name is not a valid node name: {error}; set node.id"))).ok()
 }
 
 pub(super) fn state_dir(section: &Section<'_>) -> PathBuf {
     section
         .key(
             "state_dir",
-            "What outlasts a restart: the fleet's settings, a drain under way. Another node's own state there, as \
-             in an image of its machine, is put aside in `of-another-node`; the fleet's settings stay.",
+            "Directory for state that survives a restart, such as the fleet settings and a drain in \
+             progress. State that belongs to another node, as in a cloned machine image, is moved to \
+             `of-another-node`. The fleet settings are kept.",
         )
         .text("/var/lib/mtxfleet", path)
 }
 
-/// `None` where an error was noted: other sections are judged by this one.
+/// Reads `[cluster]`. Returns `None` on any error, so that other sections are not validated against wrong values.
 pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
-    section.about("The fleet that it belongs to. Alike on every node.");
+    section.about("The fleet that this node belongs to. Use the same values on every node.");
     let name = section
         .key(
             "name",
-            "Prefix of every key in Redis, of up to 64 of `A-Z a-z 0-9 . _ - ~`. Gossip of other clusters is \
-             refused.",
+            "Name of the fleet, up to 64 characters from `A-Z a-z 0-9 . _ - ~`. It prefixes every Redis \
+             key. Gossip from a fleet with another name is rejected.",
         )
         .required("prod", parsed::<ClusterName>);
     let key = section
         .key(
             "key",
-            "Encrypts gossip, and gives the fleet's own logins and certificates. This or `key_file` is required; \
-             `openssl rand -hex 32` makes one.",
+            "Shared secret that encrypts gossip. The fleet's internal credentials and certificates are \
+             derived from it. Either this or `key_file` is required. Generate one with `openssl rand -hex \
+             32`.",
         )
         .secret("key_file", "8f3a...", ClusterKey::from_hex);
     if !section.has("key") && !section.has("key_file") {
-        section.absent_key("key", "is missing; write the 64 hexadecimal digits of openssl rand -hex 32, or key_file");
+        section.absent_key("key", "is missing; set it to the 64 hexadecimal digits from openssl rand -hex 32, or set key_file");
     }
     let next_key = section
-        .key("next_key", "Accepted beside `key`, while that is [replaced](../security.md#replace-a-credential).")
+        .key("next_key", "A second key that is accepted during a [key rotation](../security.md#replace-a-credential).")
         .secret("next_key_file", "8f3a...", ClusterKey::from_hex);
     let min_ingestion = section
         .key(
             "min_ingestion",
-            "Ingestion nodes that must stay in service: a drain that would leave fewer is refused without \
-             `--force`.",
+            "Minimum number of ingestion nodes in service. A drain that would leave fewer is refused unless \
+             you pass `--force`.",
         )
         .integer(1, 0..=1000) as u32;
     let min_distribution =
-        section.key("min_distribution", "The same for distribution nodes.").integer(2, 0..=1000) as u32;
+        section.key("min_distribution", "Minimum number of distribution nodes in service. A drain that would leave fewer is refused unless \
+         you pass `--force`.").integer(2, 0..=1000) as u32;
     let starts_closed = section
         .key(
             "starts_closed",
-            "Nobody gets in without a login until this node has heard which settings the fleet has. `mtxfleet \
-             init` sets it.",
+            "Require authentication until this node has received the fleet settings. `mtxfleet init` sets this.",
         )
         .flag(false);
     let starts_strict = section
         .key(
             "starts_strict",
-            "The default of `strict`. `mtxfleet init` sets it in a new fleet that is not `--open`, and `invite` \
-             passes it on.",
+            "Default value of `strict`. `mtxfleet init` sets this for a new fleet unless you pass `--open`, \
+             and `mtxfleet invite` copies it to new nodes.",
         )
         .flag(false);
     let strict = section
-        .key("strict", "The [rules of a new fleet](../security.md#a-strict-fleet).")
+        .key("strict", "Enforce the [stricter security rules](../security.md#a-strict-fleet) that new fleets use.")
         .otherwise("`starts_strict`")
         .optional_flag()
         .unwrap_or(starts_strict);
     let tls = section
         .key(
             "tls",
-            "[TLS between machines](../security.md#tls-between-machines): `on` for RTSP and the agents; `all` for \
-             HLS, WHEP and RTMP, too, which then only `mtxfleet balancer` reaches.",
+            "Use [TLS between machines](../security.md#tls-between-machines). `on` covers RTSP and the \
+             agent API. `all` also covers HLS, WHEP and RTMP, which only `mtxfleet balancer` can then \
+             reach.",
         )
-        .otherwise("`on` where `strict`, else `off`")
+        .otherwise("`on` if `strict` is set, otherwise `off`")
         .optional_choice(&[("on", ClusterTls::On), ("all", ClusterTls::All), ("off", ClusterTls::Off)])
         .unwrap_or(if strict { ClusterTls::On } else { ClusterTls::Off });
     let (name, key) = name.zip(key).filter(|_| section.is_good())?;

@@ -1,4 +1,4 @@
-//! `[drain]`: deadlines and paces of the five phases.
+//! Reads the `[drain]` section, which sets the timeouts and rate limits of the five drain phases.
 
 use mtxfleet_drain::DrainSettings;
 
@@ -6,75 +6,80 @@ use super::section::Section;
 
 #[derive(Debug)]
 pub(super) struct DrainSection {
-    /// Without what `[balancer.haproxy]` says.
+    /// The drain settings, except those that come from `[balancer.haproxy]`.
     pub(super) settings: DrainSettings,
     pub(super) exit_when_drained: bool,
 }
 
 pub(super) fn drain(section: &Section<'_>) -> DrainSection {
     section.about(
-        "Deadlines and paces of the [five phases](../guide/drain.md#phases). A drain keeps those that it \
-         began with.",
+        "Timeouts and rate limits of the [five drain phases](../guide/drain.md#phases). Changes do not \
+         affect a drain in progress.",
     );
     let settings = DrainSettings {
-        notice: section.key("notice", "Phase 1 waits so long for workers to acknowledge.").duration("3s", "0s"..="10m"),
+        notice: section.key("notice", "How long phase 1 waits for workers to acknowledge the drain notice.").duration("3s", "0s"..="10m"),
         balancer_deadline: section
-            .key("balancer_deadline", "Phase 2 waits so long for the load balancers.")
+            .key("balancer_deadline", "How long phase 2 waits for load balancers to remove the node.")
             .duration("15s", "0s"..="1h"),
         worker_deadline: section
-            .key("worker_deadline", "Phase 3: workers still here after this are disconnected.")
+            .key("worker_deadline", "How long phase 3 waits for workers to move. Remaining workers are then disconnected.")
             .duration("30s", "1s"..="1d"),
         warm_patience: section
-            .key("warm_patience", "A worker is asked to move once another node has its stream open, or after this.")
+            .key("warm_patience", "How long to wait for another node to open a worker's stream before the worker is asked to move \
+             anyway.")
             .duration("5s", "0s"..="10m"),
         batch: section
-            .key("batch", "Share of the other nodes' spare bandwidth that moving workers may take at once.")
+            .key("batch", "Fraction of the other nodes' spare bandwidth that one batch of moving workers may use.")
             .number(0.5, 0.01..=1.0),
         viewer_window: section
             .key(
                 "viewer_window",
-                "Phase 4: time for viewers to leave by themselves, `viewer_cut` included. Those on [the balancer's \
-                 page](../guide/players.md) need 20 s.",
+                "How long phase 4 gives viewers to leave, including `viewer_cut`. Viewers on [the \
+                 balancer's web page](../guide/players.md) need 20 s.",
             )
             .duration("60s", "0s"..="1d"),
         viewer_cut: section
             .key(
                 "viewer_cut",
-                "The last part of it, in which those left are disconnected, evenly. Where `disconnects_per_second` \
-                 makes it longer, it begins earlier, though not in the first 20 s, and may end later.",
+                "The final part of `viewer_window`, during which remaining viewers are disconnected at an \
+                 even rate. If `disconnects_per_second` requires more time, this part starts earlier (but \
+                 not in the first 20 s) and may end later.",
             )
             .duration("10s", "0s"..="1d"),
         disconnects_per_second: section
-            .key("disconnects_per_second", "Nobody is disconnected faster, unless the machine is gone before all are.")
+            .key("disconnects_per_second", "Maximum rate of disconnections. It is exceeded only if the machine would otherwise go down first.")
             .number(20.0, 0.1..=10_000.0),
         cleanup_deadline: section
             .key(
                 "cleanup_deadline",
-                "Phase 5 waits so long for the last connection to go, and up to 3 s of it to hear what workers lost.",
+                "How long phase 5 waits for the last connection to close. Up to 3 s of this time is spent \
+                 collecting the workers' loss reports.",
             )
             .duration("10s", "0s"..="1h"),
         camera_deadline: section
             .key(
                 "camera_deadline",
-                "Phase 3 of an ingestion node, and any other move of cameras: when none has moved for so long, the \
-                 rest is [cut off](../guide/drain.md#an-ingestion-node).",
+                "Timeout for moving cameras, in phase 3 of an ingestion node or any other handover. If no \
+                 camera moves for this long, the remaining cameras are \
+                 [disconnected](../guide/drain.md#an-ingestion-node).",
             )
             .duration("5m", "1s"..="1d"),
         recording_grace: section
             .key(
                 "recording_grace",
-                "Phase 5 of an ingestion node waits so long, at most, for a worker that was cut off or is away, and \
-                 may want its recordings.",
+                "How long phase 5 of an ingestion node waits for a disconnected or absent worker that may \
+                 still need its recordings.",
             )
             .duration("30s", "0s"..="1d"),
         ..DrainSettings::default()
     };
     let exit_when_drained = section
-        .key("on_complete", "Whether the agent ends when the drain has.")
+        .key("on_complete", "Whether the agent keeps running or exits after a completed drain.")
         .choice(&[("stay", false), ("exit", true)]);
     if settings.viewer_cut > settings.viewer_window && section.are_good(&["viewer_window", "viewer_cut"]) {
         let key = if section.has("viewer_cut") { "viewer_cut" } else { "viewer_window" };
-        section.refuse(key, "drain.viewer_cut is the last part of drain.viewer_window; it must not be longer");
+        section.refuse(key, "drain.viewer_cut must not be longer than drain.viewer_window, because it is the final part of that \
+         window");
     }
     DrainSection { settings, exit_when_drained }
 }

@@ -1,11 +1,13 @@
-//! Addresses that others are told in one family, IPv4 or IPv6, and that are listened on in the other.
+//! Detects a node that advertises an address in one IP family (IPv4 or IPv6) but listens in the other, so that peers
+//! cannot reach it.
 
 use std::net::{IpAddr, SocketAddr};
 
 use super::Config;
 
 impl Config {
-    /// Each pair in words. `gossip`: what this node's name leads to, where that was looked up.
+    /// Returns a warning for each mismatch. `gossip` is the resolved gossip address, if the node advertises a host name
+    /// that has been looked up.
     pub fn mixed_families(&self, gossip: Option<IpAddr>) -> Vec<String> {
         let gossip = gossip.or_else(|| host(&self.gossip.advertise));
         let http = self.http.advertise.host_str().and_then(|host| host.trim_matches(['[', ']']).parse().ok());
@@ -14,31 +16,31 @@ impl Config {
             ("http.listen", self.http.listen, http),
             ("balancer.haproxy.agent_check", self.balancer.agent_check, host(&self.node.advertise)),
         ];
-        // On loopback it is for nobody else.
+        // A loopback listener is not meant for other machines.
         let told = pairs.into_iter().filter(|(_, listen, _)| !listen.ip().is_loopback());
         let mixed = told.filter_map(|(key, listen, told)| {
             told.filter(|told| !reaches(*told, listen.ip())).map(|told| (key, listen, told))
         });
         let mut found: Vec<String> = mixed
             .map(|(key, listen, told)| {
-                format!("{key} is {listen}, and others are told {told}; write \"[::]:{}\"", listen.port())
+                format!("{key} is {listen}, but the node advertises {told}; set it to \"[::]:{}\"", listen.port())
             })
             .collect();
         let seeds = self.gossip.seeds.iter().filter_map(|seed| host(seed));
         let other = gossip.and_then(|own| seeds.into_iter().find(|seed| seed.is_ipv4() != own.is_ipv4()));
         found.extend(
-            other.map(|seed| format!("{seed} in gossip.seeds is of another family than this node's own address")),
+            other.map(|seed| format!("{seed} in gossip.seeds is not in the same IP family as this node's address")),
         );
         found
     }
 }
 
-/// `[::]` takes both on Linux.
+/// Returns true if a listener on `listen` accepts connections to `advertised`. On Linux, `[::]` accepts both families.
 fn reaches(told: IpAddr, listen: IpAddr) -> bool {
     told.is_ipv4() == listen.is_ipv4() || listen.is_unspecified() && listen.is_ipv6()
 }
 
-/// Of an address with or without a port; `None`: it is a name.
+/// Parses an IP address with or without a port. Returns `None` for a host name.
 fn host(text: &str) -> Option<IpAddr> {
     text.parse().ok().or_else(|| text.parse::<SocketAddr>().ok().map(|address| address.ip()))
 }
@@ -59,7 +61,7 @@ mod tests {
     fn a_node_of_either_family_is_reached_by_the_defaults_and_a_mixed_one_is_told() {
         assert_eq!(mixed("10.0.0.7", ""), [] as [&str; 0]);
         assert_eq!(mixed("2001:db8::7", "[http]\nlisten = \"[::]:8780\""), [] as [&str; 0]);
-        assert_eq!(mixed("node-7.example", ""), [] as [&str; 0], "nobody has looked it up");
+        assert_eq!(mixed("node-7.example", ""), [] as [&str; 0], "the host name has not been resolved");
         let listens = mixed("2001:db8::7", "[gossip]\nlisten = \"0.0.0.0:7946\"");
         assert_eq!(listens.len(), 1);
         assert!(listens[0].starts_with("gossip.listen is 0.0.0.0:7946"), "{listens:?}");

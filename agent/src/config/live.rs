@@ -1,10 +1,12 @@
-//! What becomes of a key that changes while the agent runs: it is taken, or the agent starts anew for it, or it waits for a restart.
+//! Decides how a reload applies each changed key. A key takes effect immediately, makes the agent restart itself, or
+//! waits for an operator to restart the agent.
 
 use super::overlay::is_within;
 use super::{Config, InventorySource};
 use crate::node::health::ills::HealthSettings;
 
-/// Who the node is, and where it and its MediaMTX listen. An agent might not come back with these, so an operator restarts it.
+/// Keys that set the node's identity and the listen addresses of the agent and MediaMTX. The agent might fail to start
+/// with new values, so it never restarts itself for these keys.
 pub const NEED_A_RESTART: [&str; 15] = [
     "node",
     "cluster.name",
@@ -23,12 +25,14 @@ pub const NEED_A_RESTART: [&str; 15] = [
     "mediamtx.advertise_rtsp_port",
 ];
 
-/// Copies from the second what some keys say.
+/// Copies the values of some keys from the new configuration into the running one.
 type Take = fn(&mut Config, &Config);
 
-/// What running parts take. A name stands for its key, or for all keys of its section.
+/// The keys that take effect without a restart, each with the function that applies it. A section name covers all of
+/// its keys.
 ///
-/// Architecture invariant: every key of the fleet's settings is here, or all agents would start anew at the same moment.
+/// Architecture invariant: every key of the fleet settings is listed here. Otherwise one change would restart all
+/// agents simultaneously.
 const TAKEN: [(&[&str], Take); 10] = [
     (&["access"], |live, new| live.access.clone_from(&new.access)),
     (&["balancer.addresses", "balancer.names"], |live, new| {
@@ -43,14 +47,14 @@ const TAKEN: [(&[&str], Take); 10] = [
     }),
     (&["camera", "cameras.let_go_after", "cameras.settle"], |live, new| {
         live.drain.let_go_after = new.drain.let_go_after;
-        // Once there were some, they are also let go of when the last one goes.
+        // Keep the camera settings when the last camera is removed, so that the node still releases that camera.
         match (&mut live.cameras, &new.cameras) {
             (Some(live), Some(new)) => live.settings = new.settings,
             (live @ None, Some(new)) if new.inventory == InventorySource::Fleet => *live = Some(new.clone()),
             _ => {}
         }
     }),
-    // Policies follow the minimum, where they have none of their own.
+    // A policy's `min` defaults to the cluster minimum, so these keys are applied together.
     (
         &["cluster.min_distribution", "cluster.min_ingestion", "distribution", "ingestion", "orchestrator"],
         |live, new| {
@@ -74,7 +78,7 @@ const TAKEN: [(&[&str], Take); 10] = [
         &["mediamtx.capacity", "mediamtx.disk_patience", "mediamtx.restart_back_off", "mediamtx.rtsp_readers"],
         |live, new| {
             live.mediamtx.capacity = new.mediamtx.capacity;
-            // The command itself is taken at a start.
+            // `mediamtx.restart_command` is only read at startup.
             let can_restart = live.mediamtx.health.can_restart;
             live.mediamtx.health = HealthSettings { can_restart, ..new.mediamtx.health };
             live.mediamtx.rtsp_readers = new.mediamtx.rtsp_readers;
@@ -83,26 +87,26 @@ const TAKEN: [(&[&str], Take); 10] = [
     (&["webhook"], |live, new| live.webhooks.clone_from(&new.webhooks)),
 ];
 
-/// What came of comparing a running configuration with another.
+/// The result of comparing the running configuration with a new one.
 #[derive(Debug)]
 pub struct Changes {
-    /// The running one, with what could be taken.
+    /// The running configuration with the live changes applied.
     pub config: Config,
-    /// Keys, such as `drain.notice`.
+    /// The changed keys that took effect, such as `drain.notice`.
     pub taken: Vec<String>,
-    /// Those that hold from the next start on.
+    /// The changed keys that take effect at the next start.
     pub at_a_start: Vec<String>,
 }
 
 impl Changes {
-    /// Whether the agent may start anew for what it could not take.
+    /// Returns true if the agent may restart itself to apply the pending keys.
     pub fn can_start_anew(&self) -> bool {
         !self.at_a_start.iter().any(|key| is_within(key, &NEED_A_RESTART))
     }
 }
 
 impl Config {
-    /// Takes from `new` what may change while the agent runs.
+    /// Compares this configuration with `new` and applies the changes that need no restart.
     pub fn change_to(&self, new: &Self) -> Changes {
         let mut changes = Changes { config: self.clone(), taken: Vec::new(), at_a_start: Vec::new() };
         for key in self.values.other_than(&new.values) {

@@ -1,4 +1,4 @@
-//! `[orchestrator]`: whether this fleet sizes itself.
+//! Reads the `[orchestrator]` section, which turns autoscaling on or off, and holds the scaling policies of both roles.
 
 use mtxfleet_leader::Orchestrator;
 use mtxfleet_leader::engine::Policy;
@@ -6,14 +6,14 @@ use mtxfleet_wire::Role;
 
 use super::section::Section;
 
-/// `[orchestrator]`.
+/// The `[orchestrator]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrchestratorSection {
     pub enabled: bool,
     pub dry_run: bool,
 }
 
-/// How each cluster is sized.
+/// The scaling policy of each role.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Policies {
     pub ingestion: Policy,
@@ -29,7 +29,7 @@ impl Policies {
     }
 
     /// # Panics
-    /// Never: the policies were checked when they were read.
+    /// Panics if the policy is invalid, which cannot happen for a configuration that was loaded successfully.
     pub fn orchestrator(&self, role: Role) -> Orchestrator {
         Orchestrator::new(role, self.of(role).clone()).expect("the policy was checked when it was read")
     }
@@ -40,22 +40,22 @@ impl Policies {
     }
 }
 
-/// `has_cloud`: the default of `enabled`. `has_registry`: leases live there.
+/// Reads `[orchestrator]`. `enabled` defaults to `has_cloud`. It requires a registry, because the election uses leases
+/// in Redis.
 pub(super) fn orchestrator(section: &Section<'_>, has_cloud: bool, has_registry: bool) -> OrchestratorSection {
-    section.about("Whether the fleet [sizes itself](../guide/sizing.md). Alike on every node.");
+    section.about("Controls [autoscaling](../guide/sizing.md). Use the same values on every node.");
     let enabled = section
-        .key("enabled", "Nodes stand for election, and the elected ones plan. Needs `registry.url`.")
-        .otherwise("true with a `[cloud]`")
+        .key("enabled", "Elect one orchestrator per role, which adds and drains nodes. Requires `registry.url`.")
+        .otherwise("true if `[cloud]` is configured")
         .flag(has_cloud);
     let dry_run = section
         .key(
             "dry_run",
-            "Decide and record, and do nothing: nothing is launched, drained or replaced, and no drained instance \
-             ends.",
+            "Record decisions without acting on them. No instance is launched, drained, replaced or terminated.",
         )
         .flag(false);
     if enabled && !has_registry && section.are_good(&["enabled"]) {
-        let because = if section.has("enabled") { "an" } else { "with a [cloud] the fleet sizes itself, and its" };
+        let because = if section.has("enabled") { "the" } else { "[cloud] enables autoscaling by default, and its" };
         let problem = "orchestrator is elected through Redis; set registry.url, or orchestrator.enabled = false";
         section.refuse("enabled", format!("{because} {problem}"));
     }

@@ -1,14 +1,15 @@
-//! The fleet's settings below a node's own file: a key that stands in the own file wins.
+//! Merges the fleet settings with a node's own configuration file. A key in the node's file overrides the same key in
+//! the fleet settings.
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::section::{Reader, plain};
 
-/// Keys of `agent.toml` that may stand in the fleet's settings; a section stands for all of its keys.
+/// The keys of `agent.toml` that the fleet settings may contain. A section name covers all of its keys.
 ///
-/// Architecture invariant: none of them names a program or a file. Who may change the settings could else run commands on every machine,
-/// or have any file of the agent's sent somewhere.
+/// Architecture invariant: none of these keys names a program or a file. Otherwise anyone who can change the settings
+/// could run commands on every machine, or exfiltrate any file that the agent can read.
 pub const FLEETS: [&str; 30] = [
     "access.balancers",
     "access.http",
@@ -42,24 +43,27 @@ pub const FLEETS: [&str; 30] = [
     "webhook",
 ];
 
-/// Stands in the own file or in the fleet's, and never in parts: half of one and half of the other would let in whom nobody meant.
+/// This section comes entirely from the node's file or entirely from the fleet settings. Merging the two could grant
+/// access that neither intended.
 const WHOLE: &str = "access";
 
-/// `fleets` with so much space before it that each place in it lies behind `own`, by which the reader tells the two apart.
+/// Pads the fleet settings so that all of their byte offsets exceed the length of `own`. The reader uses an offset to
+/// tell which text an error is in.
 pub(super) fn behind(own: &str, fleets: &str) -> String {
     format!("{:1$}\n{fleets}", "", own.len())
 }
 
-/// What a node's own file says of what is the fleet's.
+/// The fleet-wide keys that a node's own file sets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Own {
-    /// All such keys that stand there: a change of the fleet's settings changes none of them.
+    /// All such keys. Changes to the fleet settings do not affect them on this node.
     pub keys: Vec<String>,
-    /// Those that the fleet has otherwise.
+    /// The keys whose value differs from the fleet settings.
     pub differing: Vec<String>,
 }
 
-/// Puts the fleet's keys in where the own file has none. What is no key of the fleet's is an error.
+/// Adds the fleet settings to `own` wherever it has no value. Reports an error for any key that the fleet settings may
+/// not contain.
 pub(super) fn lay<'a>(own: &mut DeTable<'a>, fleets: DeTable<'a>, reader: &Reader<'a>) -> Own {
     let mut all = Own::default();
     of_fleet(own, "", &mut all.keys);
@@ -71,7 +75,7 @@ fn of_fleet(own: &DeTable<'_>, section: &str, keys: &mut Vec<String>) {
     for (name, value) in own {
         let key = format!("{section}{}", name.get_ref());
         match value.get_ref() {
-            // In whose place the fleet's `camera` does not hold.
+            // These keys override the `[[camera]]` tables in the fleet settings.
             _ if key == "cameras.file" || key == "cameras.redis" => keys.push(key),
             DeValue::Table(table) if key != WHOLE => of_fleet(table, &format!("{key}."), keys),
             _ if key == WHOLE || is_fleets(key.strip_suffix("_file").unwrap_or(&key)) => keys.push(key),
@@ -91,12 +95,12 @@ fn below<'a>(own: &mut DeTable<'a>, fleets: DeTable<'a>, section: &str, reader: 
                 reader.refuse(
                     name.span(),
                     key,
-                    "is no key of the fleet's settings: it stands in each node's own agent.toml",
+                    "cannot be set in the fleet settings; set it in each node's agent.toml",
                 );
                 continue;
             }
         }
-        // Cameras are read by whoever pulls them.
+        // The inventory reader parses the cameras, so they are not merged here.
         if key == "camera" {
             without_files(&value, reader);
             let has_own = own.get("cameras").and_then(|cameras| cameras.get_ref().as_table());
@@ -116,7 +120,7 @@ fn below<'a>(own: &mut DeTable<'a>, fleets: DeTable<'a>, section: &str, reader: 
         let Some(there) = own.get_mut(&**name.get_ref()) else {
             let span = value.span();
             let value = match value.into_inner() {
-                // Of a section of which parts are the fleet's, each key is looked at.
+                // Only some keys of this section are allowed, so check each one.
                 DeValue::Table(fleets) if !is_fleets(&key) => {
                     let mut there = DeTable::new();
                     below(&mut there, fleets, &format!("{key}."), reader, others);
@@ -139,7 +143,7 @@ fn without_files(cameras: &Spanned<DeValue<'_>>, reader: &Reader<'_>) {
     let cameras = cameras.get_ref().as_array().into_iter().flat_map(|cameras| cameras.iter());
     for (key, value) in cameras.filter_map(|camera| camera.get_ref().as_table()).flatten() {
         if key.get_ref() == "password_file" {
-            let problem = "names a file, as nothing in the fleet's settings may; write the password itself";
+            let problem = "the fleet settings cannot refer to files; use password instead";
             reader.refuse(value.span(), "camera.password_file".to_owned(), problem);
         }
     }
@@ -149,7 +153,7 @@ pub(crate) fn is_fleets(key: &str) -> bool {
     is_within(key, &FLEETS)
 }
 
-/// Whether it is one of these keys, or stands in one of these sections.
+/// Returns true if `key` is one of `names`, or is inside a section that `names` lists.
 pub(crate) fn is_within(key: &str, names: &[&str]) -> bool {
     names.iter().any(|name| key.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('.')))
 }

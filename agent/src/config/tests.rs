@@ -1,3 +1,5 @@
+//! Tests the parsing of `agent.toml`, mainly its error messages.
+
 use std::time::Duration;
 
 use mtxfleet_wire::{Bitrate, Role};
@@ -6,7 +8,7 @@ use super::*;
 
 const KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
-/// What every file needs, on 7 lines.
+/// Returns a minimal valid file of 7 lines.
 fn least() -> String {
     format!(
         "[node]\nid = \"dist-1\"\nrole = \"distribution\"\nadvertise = \"10.0.0.7\"\n[cluster]\nname = \"prod\"\nkey = \"{KEY}\"\n"
@@ -18,7 +20,7 @@ fn errors(text: &str) -> Vec<String> {
     errors.to_string().lines().map(str::to_owned).collect()
 }
 
-/// Errors of the least file with these lines after it, from line 8.
+/// Returns the errors of the minimal file with `lines` appended, starting at line 8.
 fn errors_with(lines: &str) -> Vec<String> {
     errors(&(least() + lines))
 }
@@ -26,7 +28,7 @@ fn errors_with(lines: &str) -> Vec<String> {
 #[test]
 fn an_address_with_a_slip_that_passes_as_a_name_is_told() {
     let told = errors(&least().replace("10.0.0.7", "10.0.0.256")).concat();
-    assert!(told.contains("10.0.0.256:8780 makes no URL") && told.contains("correct node.advertise"), "{told}");
+    assert!(told.contains("cannot build a URL from 10.0.0.256:8780") && told.contains("Correct node.advertise"), "{told}");
 }
 
 #[test]
@@ -73,24 +75,24 @@ secret = \"whsec_c2hvcnQ=\"
 events = [\"drain.over\"]
 ";
     let expected = [
-        "agent.toml:1: node.advertise: is missing; write for example advertise = \"10.0.0.7\"",
-        "agent.toml:2: node.role: \"relay\" is not known; write \"distribution\" or \"ingestion\"",
-        "agent.toml:3: node.adverties: is no known key; did you mean \"advertise\"?",
-        "agent.toml:6: mediamtx.capacity: \"Gbps\" is no unit here; use bit/s, kbit/s, Mbit/s, Gbit/s, for example \"800Mbit/s\"",
-        "agent.toml:7: mediamtx.user: stands without password; write both or none",
-        "agent.toml:8: mediamtx.sample_every: is a number; write a text in quotes, for example \"1s\"",
-        "agent.toml:11: gossip.listen: \"localhost:7946\" is no IP address with a port; write IP:PORT, or [IPV6]:PORT (a name cannot be listened on)",
+        "agent.toml:1: node.advertise: is missing; set it, for example advertise = \"10.0.0.7\"",
+        "agent.toml:2: node.role: \"relay\" is not valid; use \"distribution\" or \"ingestion\"",
+        "agent.toml:3: node.adverties: unknown key; did you mean \"advertise\"?",
+        "agent.toml:6: mediamtx.capacity: \"Gbps\" is not a valid unit here; use bit/s, kbit/s, Mbit/s, Gbit/s, for example \"800Mbit/s\"",
+        "agent.toml:7: mediamtx.user: requires password: set both or neither",
+        "agent.toml:8: mediamtx.sample_every: is a number; expected a quoted string, for example \"1s\"",
+        "agent.toml:11: gossip.listen: \"localhost:7946\" is not a listen address; use IP:PORT or [IPV6]:PORT, not a host name",
         "agent.toml:12: gossip.seeds: seed \"nonsense\" is not valid: write host:port, such as 10.0.0.5:7946 or seeds.example:7946, or an SRV name, such as _gossip._udp.fleet.example",
-        "agent.toml:12: gossip.seeds: holds a number; write texts in quotes",
-        "agent.toml:13: gossip.suspect_phi: \"8\" does not do; write a number from 1 to 100, without quotes",
-        "agent.toml:16: drain.worker_deadline: \"5\" has no unit; write for example \"5s\"",
-        "agent.toml:17: drain.batch: 2 does not do; write a number from 0.01 to 1, without quotes",
-        "agent.toml:18: drain.viewer_window: drain.viewer_cut is the last part of drain.viewer_window; it must not be longer",
-        "agent.toml:20: webhook.url: is missing; write for example url = \"https://hooks.example/mtxfleet\"",
-        "agent.toml:21: webhook.secret: must be whsec_ and base64 of 24 to 64 bytes; make it with: echo whsec_$(openssl rand -base64 32)",
-        "agent.toml:22: webhook.events: \"drain.over\" is no event; choose from node.joined, node.state, node.suspected, node.health, node.replaced, drain.notice, drain.phase, drain.move, drain.cancelled, drain.ended, camera.taken, camera.handed_over, camera.unreachable, camera.reachable, inventory.taken, inventory.refused, problem.found, problem.solved",
-        "agent.toml: cluster.name: is missing; write for example name = \"prod\"",
-        "agent.toml: cluster.key: is missing; write the 64 hexadecimal digits of openssl rand -hex 32, or key_file",
+        "agent.toml:12: gossip.seeds: contains a number; expected quoted strings",
+        "agent.toml:13: gossip.suspect_phi: \"8\" is not valid; expected a number from 1 to 100, without quotes",
+        "agent.toml:16: drain.worker_deadline: \"5\" has no unit; use for example \"5s\"",
+        "agent.toml:17: drain.batch: 2 is not valid; expected a number from 0.01 to 1, without quotes",
+        "agent.toml:18: drain.viewer_window: drain.viewer_cut must not be longer than drain.viewer_window, because it is the final part of that window",
+        "agent.toml:20: webhook.url: is missing; set it, for example url = \"https://hooks.example/mtxfleet\"",
+        "agent.toml:21: webhook.secret: must be whsec_ followed by 24 to 64 bytes in base64; generate one with: echo whsec_$(openssl rand -base64 32)",
+        "agent.toml:22: webhook.events: \"drain.over\" is not an event type; choose from node.joined, node.state, node.suspected, node.health, node.replaced, drain.notice, drain.phase, drain.move, drain.cancelled, drain.ended, camera.taken, camera.handed_over, camera.unreachable, camera.reachable, inventory.taken, inventory.refused, problem.found, problem.solved",
+        "agent.toml: cluster.name: is missing; set it, for example name = \"prod\"",
+        "agent.toml: cluster.key: is missing; set it to the 64 hexadecimal digits from openssl rand -hex 32, or set key_file",
     ];
     let said = errors(text);
     for (said, expected) in said.iter().zip(expected) {
@@ -140,14 +142,14 @@ fn an_unknown_key_is_found_at_any_depth() {
     assert_eq!(
         said,
         [
-            "agent.toml:9: balancer.haproxy.quite: is no known key; did you mean \"quiet\"?",
-            "agent.toml:10: balancer.elb: is no known key; take it away; docs/ref/config.md has every key",
-            "agent.toml:12: webhooks: is no known key; did you mean \"webhook\"?",
+            "agent.toml:9: balancer.haproxy.quite: unknown key; did you mean \"quiet\"?",
+            "agent.toml:10: balancer.elb: unknown key; remove it, or see docs/ref/config.md for all keys",
+            "agent.toml:12: webhooks: unknown key; did you mean \"webhook\"?",
         ]
     );
     assert_eq!(
         errors_with("[foo]\n"),
-        ["agent.toml:8: foo: is no known key; take it away; docs/ref/config.md has every key"]
+        ["agent.toml:8: foo: unknown key; remove it, or see docs/ref/config.md for all keys"]
     );
     assert!(errors_with("[log]\n[node.x]\ny = 1\n")[0].contains("node.x"));
     assert!(Config::parse(&("top = 1\n".to_owned() + &least()), "agent.toml").is_err());
@@ -156,7 +158,7 @@ fn an_unknown_key_is_found_at_any_depth() {
 #[test]
 fn errors_of_toml_itself_come_with_the_others() {
     let said = errors_with("[drain]\nbatch = \nnotice = \"3\"\n[drain]\n");
-    assert!(said.iter().any(|line| line.starts_with("agent.toml:9: ") && line.contains("no valid TOML")), "{said:#?}");
+    assert!(said.iter().any(|line| line.starts_with("agent.toml:9: ") && line.contains("not valid TOML")), "{said:#?}");
     assert!(said.iter().any(|line| line.starts_with("agent.toml:10: drain.notice")), "{said:#?}");
     assert!(said.iter().any(|line| line.starts_with("agent.toml:11: ") && line.contains("duplicate")), "{said:#?}");
     assert!(!said.iter().any(|line| line.contains("is missing")), "{said:#?}");
@@ -168,36 +170,36 @@ fn errors_of_toml_itself_come_with_the_others() {
 #[test]
 fn values_out_of_range_name_the_range() {
     for (lines, said) in [
-        ("[resolver]\nhold = \"10s\"", "resolver.hold: \"10s\" is out of range; give 0ms to 9500ms"),
-        ("[resolver]\nlisten = \"0.0.0.0:8700\"", "resolver.listen: \"0.0.0.0:8700\" is not on loopback"),
+        ("[resolver]\nhold = \"10s\"", "resolver.hold: \"10s\" is out of range; use 0ms to 9500ms"),
+        ("[resolver]\nlisten = \"0.0.0.0:8700\"", "resolver.listen: \"0.0.0.0:8700\" is not a loopback address"),
         (
             "[resolver]\nmax_connections = -1",
-            "resolver.max_connections: -1 does not do; write a whole number from 1 to 65536",
+            "resolver.max_connections: -1 is not valid; expected a whole number from 1 to 65536",
         ),
         ("[resolver]\nmax_connections = 0x1_0000_0000_0000_0000", "resolver.max_connections: "),
-        ("[gossip]\nsuspect_phi = nan", "gossip.suspect_phi: nan does not do"),
+        ("[gossip]\nsuspect_phi = nan", "gossip.suspect_phi: nan is not valid"),
         ("[gossip]\ndead_after = \"20s\"\ndead_node_grace = \"10s\"", "gossip.dead_node_grace: must be longer"),
-        ("[mediamtx]\nadvertise_rtsp_port = 70000", "mediamtx.advertise_rtsp_port: 70000 does not do"),
+        ("[mediamtx]\nadvertise_rtsp_port = 70000", "mediamtx.advertise_rtsp_port: 70000 is not valid"),
         ("[http]\ntoken = \"short\"", "http.token: must be 16 to 512"),
-        ("[registry]\nurl = \"http://h:6379\"", "registry.url: is no Redis address"),
-        ("[balancer]\nnames = [\"live.example:443\"]", "balancer.names: \"live.example:443\" is no name; write for"),
-        ("[balancer]\nnames = [\"10.0.0.3\"]", "balancer.names: \"10.0.0.3\" is no name"),
-        ("[log]\nlevel = \"loud\"", "log.level: \"loud\" is no level"),
-        ("drain = 5", "cluster.drain: is no known key"),
+        ("[registry]\nurl = \"http://h:6379\"", "registry.url: is not a Redis URL"),
+        ("[balancer]\nnames = [\"live.example:443\"]", "balancer.names: \"live.example:443\" is not a DNS name; use for"),
+        ("[balancer]\nnames = [\"10.0.0.3\"]", "balancer.names: \"10.0.0.3\" is not a DNS name"),
+        ("[log]\nlevel = \"loud\"", "log.level: \"loud\" is not a log level"),
+        ("drain = 5", "cluster.drain: unknown key"),
     ] {
         let errors = errors_with(lines);
         assert!(errors.len() == 1 && errors[0].contains(said), "{lines}: {errors:#?}");
     }
     assert_eq!(
         errors(&("drain = 5\n".to_owned() + &least())),
-        ["agent.toml:1: drain: is a number; write a table [drain]"]
+        ["agent.toml:1: drain: is a number; expected a table [drain]"]
     );
 }
 
 #[test]
 fn secrets_come_from_files_too_and_are_never_shown() {
     let folder = tempfile::tempdir().unwrap();
-    // As Windows saves it.
+    // Use a byte order mark and CRLF, as Windows editors do.
     std::fs::write(folder.path().join("key"), format!("\u{feff}{KEY}\r\n")).unwrap();
     std::fs::write(folder.path().join("bad"), "secret-but-no-key\n").unwrap();
     let file = folder.path().join("agent.toml").display().to_string();
@@ -219,8 +221,8 @@ fn secrets_come_from_files_too_and_are_never_shown() {
     let said = |cluster: &str| with(cluster).unwrap_err().to_string();
     let bad = said("key_file = \"bad\"\n");
     assert!(bad.contains("its content must be 64 hexadecimal digits") && !bad.contains("secret-but"), "{bad}");
-    assert!(said("key_file = \"absent\"\n").contains("cannot be read"));
-    assert!(said(&format!("key_file = \"key\"\nkey = \"{KEY}\"\n")).contains("stands beside key"));
+    assert!(said("key_file = \"absent\"\n").contains("cannot read"));
+    assert!(said(&format!("key_file = \"key\"\nkey = \"{KEY}\"\n")).contains("cannot be used together with key"));
     assert!(Config::load(&folder.path().join("absent.toml")).unwrap_err().to_string().contains("cannot be read"));
 }
 
@@ -235,7 +237,7 @@ fn a_drain_holds_cameras_for_as_long_as_any_other_move_does() {
 #[test]
 fn a_file_cut_short_or_with_a_byte_changed_is_an_answer_and_never_a_panic() {
     let example = include_str!("../../../docs/ref/agent.toml").replace("\n# ", "\n");
-    assert!(example.is_ascii(), "the cuts below fall on any byte");
+    assert!(example.is_ascii(), "the test slices at arbitrary byte offsets");
     for cut in (0..example.len()).step_by(61) {
         _ = Config::parse(&example[..cut], "agent.toml");
         let changed = format!("{}\"{}", &example[..cut], &example[cut + 1..]);
@@ -290,14 +292,14 @@ fn a_cloud_needs_what_its_driver_needs_and_nothing_else() {
     let CloudDriver::Exec { list, .. } = cloud(exec).unwrap().unwrap().driver else { panic!("another driver") };
     assert_eq!(list, ["ls", "-x"]);
     for (lines, said) in [
-        ("url = \"http://h/\"", "agent.toml:9: cloud.url: does nothing without driver = \"local\""),
-        ("driver = \"local\"", "cloud.url: is missing; write for example url = \"http://127.0.0.1:8770\""),
+        ("url = \"http://h/\"", "agent.toml:9: cloud.url: has no effect without driver = \"local\""),
+        ("driver = \"local\"", "cloud.url: is missing; set it, for example url = \"http://127.0.0.1:8770\""),
         ("driver = \"exec\"\nlist = [\"l\"]\nend = [\"e\"]", "cloud.grow: is missing"),
-        ("driver = \"exec\"\nlist = [\"\"]\nend = [\"e\"]\ngrow = [\"g\"]", "cloud.list: holds an empty text"),
-        ("driver = \"own\"", "cloud.driver: \"own\" is not known; write \"local\" or \"exec\" or \"aws\""),
-        ("driver = \"local\"\nurl = \"http://h/\"\n[cloud.aws]", "cloud.aws: does nothing without driver = \"aws\""),
-        ("driver = \"aws\"\nurl = \"http://h/\"", "cloud.url: does nothing without driver = \"local\""),
-        ("driver = \"aws\"\n[cloud.aws]\ntarget_groups = [\"rtsp\"]", "cloud.aws.target_groups: \"rtsp\" is no ARN"),
+        ("driver = \"exec\"\nlist = [\"\"]\nend = [\"e\"]\ngrow = [\"g\"]", "cloud.list: contains an empty string"),
+        ("driver = \"own\"", "cloud.driver: \"own\" is not valid; use \"local\" or \"exec\" or \"aws\""),
+        ("driver = \"local\"\nurl = \"http://h/\"\n[cloud.aws]", "cloud.aws: has no effect without driver = \"aws\""),
+        ("driver = \"aws\"\nurl = \"http://h/\"", "cloud.url: has no effect without driver = \"local\""),
+        ("driver = \"aws\"\n[cloud.aws]\ntarget_groups = [\"rtsp\"]", "cloud.aws.target_groups: \"rtsp\" is not an ARN"),
     ] {
         let errors = cloud(lines).unwrap_err().to_string();
         assert!(errors.contains(said), "{lines}: {errors}");
@@ -310,7 +312,7 @@ fn on_aws_a_file_names_neither_address_nor_zone_nor_instance() {
         "[node]\nrole = \"distribution\"\n[cluster]\nname = \"prod\"\nkey = \"{KEY}\"\n[cloud]\ndriver = \"aws\"\n\
          [registry]\nurl = \"redis://h:1\"\n"
     );
-    assert!(Config::parse(&text, "agent.toml").is_ok(), "also where nobody has asked");
+    assert!(Config::parse(&text, "agent.toml").is_ok(), "the file is valid without metadata too");
     let machine = Machine {
         instance: mtxfleet_wire::InstanceId::new("i-0abc").unwrap(),
         region: "eu-central-1".into(),
@@ -326,7 +328,7 @@ fn on_aws_a_file_names_neither_address_nor_zone_nor_instance() {
     assert_eq!((config.node.instance.as_ref(), config.node.advertise.as_str()), (Some(&machine.instance), "10.1.2.3"));
     assert_eq!(config.gossip.advertise, "10.1.2.3:7946");
     let cloud = config.cloud.unwrap();
-    assert_eq!(cloud.growing.poll_every, Duration::from_secs(15), "AWS counts the calls of a whole account");
+    assert_eq!(cloud.growing.poll_every, Duration::from_secs(15), "AWS rate limits apply to the whole account");
     let CloudDriver::Aws(aws) = cloud.driver else { panic!("another driver") };
     assert_eq!(aws.machine, machine);
     let serves =
@@ -349,7 +351,7 @@ fn a_lease_that_a_call_to_the_cloud_would_outlast_is_refused_where_there_is_a_cl
     let said = errors(&(short + "[cloud]\ndriver = \"local\"\nurl = \"http://127.0.0.1:8770\"\n"));
     assert_eq!(
         said,
-        ["agent.toml:10: registry.lease_ttl: must be 5s or longer where a [cloud] is: its calls take a part of it"]
+        ["agent.toml:10: registry.lease_ttl: must be 5s or longer with a [cloud] section, because each cloud call must finish within the lease"]
     );
 }
 
@@ -359,23 +361,23 @@ fn policies_come_with_every_error_and_say_what_to_write() {
     for (lines, said) in [
         (
             "[distribution]\nmin = 5\nmax = 3\n",
-            "agent.toml:9: distribution.min: 5 is above max, 3; lower it, or raise max",
+            "agent.toml:9: distribution.min: 5 is greater than max (3); lower min or raise max",
         ),
-        ("[distribution]\nmax = 1\n", "agent.toml:9: distribution.max: 2 is above max, 1; lower it, or raise max"),
+        ("[distribution]\nmax = 1\n", "agent.toml:9: distribution.max: 2 is greater than max (1); lower min or raise max"),
         (
             "[distribution]\nmin = 1\n",
-            "distribution.min: 1 is below cluster.min_distribution, 2, under which no drain is admitted; raise it",
+            "distribution.min: 1 is below cluster.min_distribution (2), which no drain may go under; raise it",
         ),
         (
             "[distribution]\nreaders_per_node = 0\n",
-            "distribution.readers_per_node: 0 does not do; write a number from 1",
+            "distribution.readers_per_node: 0 is not valid; expected a number from 1",
         ),
-        ("[distribution]\ncameras_per_node = 5\n", "distribution.cameras_per_node: is no known key"),
-        ("[ingestion]\nup_window = 5\n", "ingestion.up_window: is a number; write a text in quotes"),
-        ("[orchestrator]\nenabled = \"yes\"\n", "orchestrator.enabled: is a text; write true or false, without quotes"),
+        ("[distribution]\ncameras_per_node = 5\n", "distribution.cameras_per_node: unknown key"),
+        ("[ingestion]\nup_window = 5\n", "ingestion.up_window: is a number; expected a quoted string"),
+        ("[orchestrator]\nenabled = \"yes\"\n", "orchestrator.enabled: is a string; expected true or false, without quotes"),
         (
             "[orchestrator]\nenabled = true\n",
-            "orchestrator.enabled: an orchestrator is elected through Redis; set registry.url",
+            "orchestrator.enabled: the orchestrator is elected through Redis; set registry.url",
         ),
         (
             "[[ingestion.schedule]]\nname = \"a\"\ncron = \"often\"\nlasts = \"1h\"\nmin = 2\n",
@@ -383,7 +385,7 @@ fn policies_come_with_every_error_and_say_what_to_write() {
         ),
         (
             "[[distribution.schedule]]\nname = \"night\"\ncron = \"0 1 * * *\"\nlasts = \"1h\"\nmin = 1\n",
-            "distribution.schedule: \"night\": its min is below cluster.min_distribution, 2",
+            "distribution.schedule: \"night\": its min is below cluster.min_distribution (2)",
         ),
     ] {
         let errors = errors_with(lines);

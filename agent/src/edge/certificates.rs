@@ -1,4 +1,5 @@
-//! TLS certificates that are about to expire. Servers show them to the last; whoever checks them is refused from one second to the next.
+//! Warns about TLS certificates that are about to expire. Servers keep presenting an expired certificate, so clients
+//! that verify it start failing without notice.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,11 +17,11 @@ use super::clock::Clock;
 use crate::node::verdict::kinds;
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Whatever renews certificates by itself has done so by then.
+/// How long before expiry to warn. Automatic renewal should have happened by then.
 const TOLD_BEFORE: Duration = DAY.saturating_mul(14);
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
-/// Looks at these files for the verdict, until nobody asks any more.
+/// Checks the files periodically and publishes problems for the health summary. Stops when the receiver is dropped.
 pub fn watch(node: NodeId, files: BTreeSet<PathBuf>) -> watch::Receiver<Vec<Finding>> {
     let (found, findings) = watch::channel(Vec::new());
     tokio::spawn(async move {
@@ -36,34 +37,37 @@ pub fn watch(node: NodeId, files: BTreeSet<PathBuf>) -> watch::Receiver<Vec<Find
     findings
 }
 
-/// For a load balancer, which has no part in the verdict. Goes on for ever.
+/// Logs a daily warning while the certificate is close to expiry. Load balancers use this because they have no health
+/// summary. Never returns.
 pub async fn log_daily(file: PathBuf) {
     loop {
         if let Some(ending) = ending(&file).await {
-            tracing::warn!("the certificate in {ending}: whoever checks it is refused from then on; renew it");
+            tracing::warn!("the certificate in {ending}; renew it, because clients reject an expired certificate");
         }
         tokio::time::sleep(DAY).await;
     }
 }
 
-/// Such as `/etc/mtxfleet/tls.crt expires on 2026-03-31`. `None`: that is not soon, or nothing can be read there.
+/// Returns a message such as `/etc/mtxfleet/tls.crt expires on 2026-03-31`, or `None` if expiry is not close or the
+/// file is unreadable.
 async fn ending(file: &Path) -> Option<String> {
     let (from, until) = validity(&pem_of(tokio::fs::read(file).await.ok()?))?;
     Some(format!("{} {}", file.display(), when(from, until, Clock::wall())?))
 }
 
 fn when(from: UnixMillis, until: UnixMillis, now: UnixMillis) -> Option<String> {
-    // Those that live for weeks or days are renewed later: most programs do that when a third of the time is left.
+    // Warn later for short-lived certificates. Most tools renew them when a third of their lifetime remains.
     let told_before = TOLD_BEFORE.min(until.since(from) / 4);
     let verb = if now > until { "expired" } else { "expires" };
     (until.since(now) <= told_before).then(|| format!("{verb} on {}", &until.to_rfc3339()[..10]))
 }
 
-/// From when until when the first certificate of a PEM file is good: the server's own.
+/// Returns the validity period of the first certificate in a PEM file, which is the server's own certificate.
 fn validity(pem: &[u8]) -> Option<(UnixMillis, UnixMillis)> {
     let certificate = CertificateDer::from_pem_slice(pem).ok()?;
     let certificate = ParsedCertificate::try_from(&certificate).ok()?;
-    // rustls names a date only to whoever comes before or after it, and looks at dates before it asks who vouches.
+    // rustls exposes the dates only in the errors for a time outside the validity period. It checks the dates before
+    // the trust chain, so an empty root store is enough.
     let date_for = |time| {
         let (nobody, time) = (RootCertStore::empty(), UnixTime::since_unix_epoch(time));
         match verify_server_cert_signed_by_trust_anchor(&certificate, &nobody, &[], time, &[]) {
@@ -85,7 +89,7 @@ mod tests {
     use crate::node::driven::World;
     use crate::node::event::Event;
 
-    /// From the first day of 2024 to its 31 March.
+    /// A certificate that is valid from 2024-01-01 to 2024-03-31.
     const OLD: &str = "-----BEGIN CERTIFICATE-----
 MIIBCDCBu6ADAgECAgEBMAUGAytlcDAXMRUwEwYDVQQDDAxsaXZlLmV4YW1wbGUw
 HhcNMjQwMTAxMDAwMDAwWhcNMjQwMzMxMDAwMDAwWjAXMRUwEwYDVQQDDAxsaXZl
@@ -97,7 +101,7 @@ Ud0i/LiNu5/GsvgRA1p4NQtL6cfzPjo5OXAuBQ==
 ";
 
     fn old() -> (tempfile::TempDir, PathBuf) {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let file = folder.path().join("live.pem");
         std::fs::write(&file, OLD).expect("written");
         (folder, file)
@@ -106,7 +110,7 @@ Ud0i/LiNu5/GsvgRA1p4NQtL6cfzPjo5OXAuBQ==
     #[test]
     fn a_certificate_is_told_of_two_weeks_before_it_expires_and_one_of_some_days_in_its_last_quarter() {
         let key = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0\n-----END PRIVATE KEY-----\n";
-        let (from, until) = validity(format!("{key}{OLD}").as_bytes()).expect("one is in it");
+        let (from, until) = validity(format!("{key}{OLD}").as_bytes()).expect("the PEM has a certificate");
         assert_eq!([from, until].map(UnixMillis::to_rfc3339), ["2024-01-01T00:00:00.000Z", "2024-03-31T00:00:00.000Z"]);
         assert_eq!(validity(key.as_bytes()), None);
 
@@ -123,12 +127,12 @@ Ud0i/LiNu5/GsvgRA1p4NQtL6cfzPjo5OXAuBQ==
         let me = NodeId::new("me").expect("valid");
         let mut findings = watch(me, [file.clone(), "/nowhere/tls.crt".into()].into());
         let found = tokio::time::timeout(Duration::from_secs(20), findings.changed()).await;
-        found.expect("it looks at once").expect("it goes on");
+        found.expect("the first check is immediate").expect("the task is running");
         let mut world = World::serving(Role::Distribution);
         world.apply(Event::Diagnostics(findings.borrow().clone()));
         (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
         let problems = world.node.health_view(world.now, "fleet").problems;
-        let told = problems.iter().find(|told| told.problem == "certificate_expires").expect("it is told");
+        let told = problems.iter().find(|told| told.problem == "certificate_expires").expect("the problem is reported");
         assert_eq!(told.concerns[0].to_string(), format!("me ({} expired on 2024-03-31)", file.display()));
     }
 
@@ -137,10 +141,11 @@ Ud0i/LiNu5/GsvgRA1p4NQtL6cfzPjo5OXAuBQ==
         let (_folder, file) = old();
         let log = tempfile::NamedTempFile::new().expect("a file");
         let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().expect("opened")).finish();
-        // While there is but one, tracing asks whichever thread comes to a line first whether anybody listens, for all threads.
+        // With only one dispatcher, tracing caches a call site's interest from the first thread that reaches it, and
+        // applies that to all threads.
         let _another = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
         let _logging = tracing::subscriber::set_default(subscriber);
-        assert!(tokio::time::timeout(DAY * 5 / 2, log_daily(file)).await.is_err(), "it goes on");
+        assert!(tokio::time::timeout(DAY * 5 / 2, log_daily(file)).await.is_err(), "the task never ends");
         let logged = std::fs::read_to_string(log.path()).expect("read");
         assert_eq!(logged.matches("live.pem expired on 2024-03-31").count(), 3, "{logged}");
     }

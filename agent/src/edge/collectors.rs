@@ -1,4 +1,5 @@
-//! `/metrics` of the edges that only count: gossip, resolver, agent-check.
+//! Exports the counters of gossip, the resolver and the agent-check responder as Prometheus metrics. Those crates only
+//! count, and do not define metrics themselves.
 
 use std::sync::Arc;
 
@@ -11,46 +12,49 @@ use mtxfleet_sys::figures;
 
 figures! {
     FIGURES;
-    counter DATAGRAMS = "mtxfleet_gossip_datagrams_total", "Datagrams of gossip. Labels: `direction`: `in`, `out`.";
-    counter BYTES = "mtxfleet_gossip_bytes_total", "Bytes of gossip. Labels: `direction`: `in`, `out`.";
+    counter DATAGRAMS = "mtxfleet_gossip_datagrams_total", "Gossip datagrams received and sent. Labels: `direction`: `in`, `out`.";
+    counter BYTES = "mtxfleet_gossip_bytes_total", "Gossip bytes received and sent. Labels: `direction`: `in`, `out`.";
     counter REFUSED = "mtxfleet_gossip_refused_datagrams_total",
-        "Datagrams refused before parsing. Labels: `reason`: `forged`, `other_cluster`, `replayed`, `truncated`, \
+        "Gossip datagrams rejected before parsing. Labels: `reason`: `forged`, `other_cluster`, `replayed`, `truncated`, \
          `oversize`, `own_name`, `id_twice`, `reassembly`, `unreadable`.";
     counter PROBES = "mtxfleet_gossip_probes_total",
-        "Questions and answers about whether a node lives.";
+        "Liveness probes and probe responses.";
     counter DOUBTS = "mtxfleet_gossip_doubts_total",
-        "Times that this node asked all others about one that did not answer it.";
+        "Times that this node asked all peers to probe a node that did not respond.";
     counter OLD_KEY = "mtxfleet_gossip_opened_with_old_key_total",
-        "Datagrams that only the second cluster key opened: a rotation is not over.";
+        "Datagrams that could only be decrypted with the second cluster key. This increases until a key \
+         rotation is complete.";
     counter FAILURES = "mtxfleet_gossip_failures_total",
-        "Failures of gossip. Labels: `kind`: `send`, `receive`, `unreadable_value`, `oversize_value`, \
+        "Gossip errors. Labels: `kind`: `send`, `receive`, `unreadable_value`, `oversize_value`, \
          `seed_lookup`.";
-    counter REDIRECTS = "mtxfleet_resolver_redirects_total", "Questions of MediaMTX answered with an owner.";
+    counter REDIRECTS = "mtxfleet_resolver_redirects_total", "MediaMTX requests that the resolver redirected to the stream's owner.";
     counter UNKNOWN = "mtxfleet_resolver_unknown_total",
-        "Questions of MediaMTX given up: no owner became known in time.";
+        "MediaMTX requests that timed out because the stream had no known owner.";
     counter RESOLVER_REFUSED = "mtxfleet_resolver_refused_total",
-        "Connections and questions refused. Labels: `reason`: `own_address`, `connections`, `held_questions`, \
+        "Connections and requests that the resolver rejected. Labels: `reason`: `own_address`, `connections`, `held_questions`, \
          `garbage`, `oversize`, `slow`.";
-    counter RELAYED = "mtxfleet_relay_opened_total", "Questions of MediaMTX answered with the stream itself.";
+    counter RELAYED = "mtxfleet_relay_opened_total", "MediaMTX requests that the resolver served by relaying the stream.";
     counter RELAY_FULL = "mtxfleet_relay_overflow_total",
-        "Streams redirected, since `relay_max_streams` were relayed.";
-    counter RELAY_NOT_OPENED = "mtxfleet_relay_not_opened_total", "Streams that could not be read from their owner.";
-    counter RELAY_PACKETS = "mtxfleet_relay_packets_total", "RTP packets given to MediaMTX.";
+        "Streams that were redirected instead of relayed because `relay_max_streams` was reached.";
+    counter RELAY_NOT_OPENED = "mtxfleet_relay_not_opened_total", "Streams that the relay could not open on their owner.";
+    counter RELAY_PACKETS = "mtxfleet_relay_packets_total", "RTP packets relayed to MediaMTX.";
     counter RELAY_DISCARDED = "mtxfleet_relay_discarded_packets_total",
-        "RTP packets not given: MediaMTX took them too slowly.";
+        "RTP packets dropped because MediaMTX read too slowly.";
     counter RELAY_HANDOVERS = "mtxfleet_relay_handovers_total",
-        "Changes of a stream's owner joined; `false`: without proof that nothing is missing. Labels: `proven`.";
-    counter RELAY_LOST = "mtxfleet_relay_lost_packets_total", "RTP packets that no owner gave, as when one crashed.";
+        "Owner changes of relayed streams. The label is `false` if the relay could not prove that no packet \
+         was lost. Labels: `proven`.";
+    counter RELAY_LOST = "mtxfleet_relay_lost_packets_total", "RTP packets that the relay never received from any owner, for example after a crash.";
     counter POLLS = "mtxfleet_agent_check_polls_total",
-        "Agent checks of load balancers. Labels: `outcome`: `answered`, `refused`, `broken`.";
+        "Agent checks received from load balancers. Labels: `outcome`: `answered`, `refused`, `broken`.";
     gauge NOT_GOSSIPED = "mtxfleet_gossip_streams_not_gossiped",
-        "Streams that this node's report has no room for, or not for all of their workers.";
-    gauge HOLDING = "mtxfleet_resolver_held_questions", "Questions of MediaMTX that wait for an owner now.";
+        "Streams that are omitted from this node's gossip report, or listed without all of their workers, \
+         because the report is full.";
+    gauge HOLDING = "mtxfleet_resolver_held_questions", "MediaMTX requests that are waiting for the stream's owner to become known.";
     gauge RELAY_STREAMS = "mtxfleet_relay_streams",
-        "Streams relayed to this node's MediaMTX now, with `distribution.source = \"relay\"`.";
+        "Streams that are being relayed to this node's MediaMTX (`distribution.source = \"relay\"`).";
 }
 
-/// From now on `/metrics` shows what these edges count.
+/// Registers the collectors, so that `/metrics` includes their counters.
 pub fn register(metrics: &Metrics, gossip: &Gossip, resolver: Option<&Arc<Resolver>>, check: &Arc<AgentCheck>) {
     metrics.register_collector(of_gossip(gossip.counters()));
     if let Some(resolver) = resolver {

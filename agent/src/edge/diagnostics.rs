@@ -1,4 +1,5 @@
-//! Problems around this node that only its edges see: who gossips and is refused, and whether others reach what it tells them.
+//! Collects the problems that only the adapters can see, for the health summary. These include rejected gossip peers
+//! and an advertised address that is no longer valid.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -13,25 +14,25 @@ use tokio::time::Instant;
 use super::gossip::{GossipCounters, Refusal};
 use crate::node::verdict::kinds;
 
-/// Between two looks at where this node's own name leads.
+/// How often the node's advertised host name is resolved again.
 const LOOK_UP_EVERY: Duration = Duration::from_secs(10);
 
 pub struct Diagnostics {
     node: NodeId,
     gossip: Arc<GossipCounters>,
-    /// What is so as long as the agent runs.
+    /// Problems found at startup, which last until the agent restarts.
     lasting: Vec<Finding>,
-    /// Where its name leads by now, when that is not what the others were told.
+    /// The address that the node's host name now resolves to, if it differs from the advertised address.
     moved_to: watch::Receiver<Option<IpAddr>>,
     told: SocketAddr,
-    /// The address that the others were told was this machine's own when the agent started.
+    /// True if the advertised address was assigned to this machine when the agent started.
     had_told: bool,
     others: Vec<Finder>,
 }
 
 impl Diagnostics {
-    /// `advertise`: `host:port` of gossip as it is configured, and `told` what the others hear of it. `warnings`: pairs of
-    /// addresses of different families. `look_up`: where a name leads now.
+    /// Starts monitoring. `advertise` is the configured gossip `host:port`, and `advertised` is the address that it
+    /// resolved to at startup. `warnings` are address family mismatches. `lookup` resolves a host name.
     pub fn watch<Found: Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static>(
         node: NodeId,
         gossip: Arc<GossipCounters>,
@@ -47,7 +48,7 @@ impl Diagnostics {
             tokio::spawn(async move {
                 while !moves.is_closed() {
                     tokio::time::sleep(LOOK_UP_EVERY).await;
-                    // While names cannot be looked up, the last answer is as good as any.
+                    // Keep the last result while DNS is failing.
                     if let Ok(found) = look_up(advertise.clone()).await {
                         moves.send_replace(elsewhere(told.ip(), found));
                     }
@@ -57,7 +58,8 @@ impl Diagnostics {
         Self { node, gossip, lasting, moved_to, told, had_told: is_here(told.ip()), others }
     }
 
-    /// Ends once this machine has lost the address that the others were told, and has the one to which its name leads.
+    /// Completes with the new address once this machine has lost its advertised address and has the address that its
+    /// name resolves to.
     pub fn moves(&self) -> impl Future<Output = IpAddr> + Send + use<> {
         let (mut moved_to, told) = (self.moved_to.clone(), self.told.ip());
         async move {
@@ -73,15 +75,15 @@ impl Diagnostics {
         }
     }
 
-    /// All that is wrong now. Waits for nothing.
+    /// Returns all current problems without blocking.
     pub fn look(&self) -> Vec<Finding> {
         let mut found = self.lasting.clone();
         found.extend(self.others.iter().flat_map(|finder| finder()));
         if let Some(now) = *self.moved_to.borrow() {
-            let why = format!("it is {now} now, and the others were told {}", self.told.ip());
+            let why = format!("its name now resolves to {now}, but it advertises {}", self.told.ip());
             found.push(kinds::ADDRESS_CHANGED.found(&self.node, why));
         } else if self.had_told && !is_here(self.told.ip()) {
-            let why = format!("this machine has {} no more; correct node.advertise", self.told.ip());
+            let why = format!("this machine no longer has the address {}; correct node.advertise", self.told.ip());
             found.push(kinds::ADDRESS_CHANGED.found(&self.node, why));
         }
         for stranger in self.gossip.strangers.all(Instant::now()) {
@@ -92,7 +94,7 @@ impl Diagnostics {
                 Refusal::OtherCluster => Some(kinds::OTHER_CLUSTER.found(address.ip(), port)),
                 Refusal::OwnName | Refusal::IdTwice => {
                     let node = stranger.node.as_ref().unwrap_or(&self.node);
-                    Some(kinds::NODE_ID_TWICE.found(node, format!("one is at {address}")))
+                    Some(kinds::NODE_ID_TWICE.found(node, format!("one of the nodes is at {address}")))
                 }
                 _ => None,
             });
@@ -105,15 +107,16 @@ fn is_here(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
 
-/// As every program of this machine does. `name`: with a port.
+/// Resolves `name` (`host:port`) with the system resolver.
 ///
 /// # Errors
-/// When there is no answer, or no such name.
+/// Fails if the name does not exist or the resolver does not respond.
 pub async fn look_up(name: String) -> io::Result<Vec<IpAddr>> {
     Ok(tokio::net::lookup_host(name).await?.map(|found| found.ip()).collect())
 }
 
-/// Where a name leads that does not lead to `told` any more. Machines give their own name an address of loopback, too.
+/// Returns the new address if `found` no longer contains `advertised`. Ignores loopback addresses, because machines
+/// often map their own name to one.
 fn elsewhere(told: IpAddr, found: Vec<IpAddr>) -> Option<IpAddr> {
     if found.contains(&told) {
         return None;
@@ -161,7 +164,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), both).await.expect("they go on");
+        tokio::time::timeout(Duration::from_secs(20), both).await.expect("both peers are reported");
 
         let mut world = World::serving(Role::Distribution);
         world.apply(Event::Diagnostics(around.look()));
@@ -184,7 +187,7 @@ mod tests {
         let name = "me.fleet.test:7946".to_owned();
         let around = Diagnostics::watch(me, Arc::default(), name, told, mixed, Vec::new(), look_up);
         tokio::time::sleep(LOOK_UP_EVERY * 2).await;
-        assert_eq!(around.look().len(), 1, "its address is what it was");
+        assert_eq!(around.look().len(), 1, "the address has not changed");
         leads.send_replace(ip("10.0.0.9"));
         tokio::time::sleep(LOOK_UP_EVERY * 2).await;
         let mut world = World::serving(Role::Distribution);
@@ -192,7 +195,7 @@ mod tests {
         (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
         let problems = world.node.health_view(world.now, "fleet").problems;
         for (problem, concerned) in [
-            ("address_changed", "me (it is 10.0.0.9 now, and the others were told 10.0.0.7)"),
+            ("address_changed", "me (its name now resolves to 10.0.0.9, but it advertises 10.0.0.7)"),
             ("address_family", "me (gossip.listen is [::1]:7946)"),
         ] {
             let told = problems.iter().find(|told| told.problem == problem).unwrap_or_else(|| panic!("{problems:?}"));
@@ -203,7 +206,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_machine_that_has_another_address_by_now_moves_there_and_one_behind_another_stays() {
         let ip = |text: &str| text.parse::<IpAddr>().expect("valid");
-        // For examples only (RFC 5737): no machine has the first one.
+        // 192.0.2.0/24 is reserved for documentation (RFC 5737), so no machine has the first address.
         let (gone, here) = (ip("192.0.2.7"), ip("127.0.0.9"));
         for (told, now, moves) in [(gone, here, true), (ip("127.0.0.1"), here, false), (here, gone, false)] {
             let (moved_to, told) = (watch::channel(Some(now)).1, SocketAddr::new(told, 7946));

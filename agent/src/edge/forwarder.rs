@@ -1,4 +1,4 @@
-//! Workers' reports that were given to the wrong agent.
+//! Forwards a worker's report to the agent of the node that it concerns. Workers may send their reports to any agent.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use mtxfleet_wire::WorkerReport;
 
 use super::agent_login::AgentLogin;
 
-/// For one report to reach the agent that it concerns.
+/// The timeout for forwarding one report.
 const WITHIN: Duration = Duration::from_secs(2);
 
-/// Passes workers' reports on to the agent that they concern.
+/// Sends worker reports to other agents over HTTP.
 #[derive(Debug, Clone)]
 pub struct Forwarder {
     pub client: reqwest::Client,
@@ -17,13 +17,14 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// In a task of its own; one that does not arrive is logged, since a report only speeds a phase up.
+    /// Sends the report in a background task. A failure is only logged, because a report merely speeds up a drain
+    /// phase.
     pub fn forward(&self, http: String, knows_agents: bool, report: WorkerReport) {
         let url = format!("{}/v1/worker-reports", http.trim_end_matches('/'));
         let request = self.agent_login.sign(self.client.post(url).json(&report).timeout(WITHIN), knows_agents);
         tokio::spawn(async move {
             if let Err(error) = request.send().await.and_then(reqwest::Response::error_for_status) {
-                tracing::warn!(%error, "a worker's report was not passed on");
+                tracing::warn!(%error, "cannot forward a worker's report");
             }
         });
     }

@@ -1,4 +1,5 @@
-//! Workers that lose frames, and those that the fleet hears nothing from; whom balancers see refused: for the verdict. A few nodes of the fleet look.
+//! Finds problems in the records of workers and balancers: workers that lose frames, workers that have stopped
+//! reporting, and clients that a balancer saw fail authentication. Only a few nodes in the fleet run these checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,19 +13,20 @@ use super::http::Snapshot;
 use super::workers::{FoundWorkers, WorkerRecords};
 use crate::node::verdict::kinds;
 
-/// Workers tell how they fare so often.
+/// How often the records are read. Workers report at the same interval.
 const READ_EVERY: Duration = Duration::from_secs(3);
+/// How many nodes run these checks.
 const LOOKING: usize = 3;
-/// A loss is told for so long.
+/// How long a loss stays in the health summary.
 const TOLD_FOR: Duration = Duration::from_secs(600);
-/// Workers whose counts are remembered: a record is gone after a minute in which its worker reached nobody, and that may be when it
-/// lost frames.
+/// The maximum number of workers whose counters are kept. A record expires after a minute without reports, and the
+/// worker may lose frames during exactly that time.
 const REMEMBERED: usize = 10_000;
-/// A worker that reads and says nothing new for so long does not reach the fleet. One that does speaks every 3 s, and 1 s later for
-/// each of Redis and its agents that it tries in vain before.
+/// A worker that reads a stream but sends no report for this long cannot reach the fleet. A healthy worker reports
+/// every 3 s, plus 1 s for each failed attempt on Redis or an agent.
 const SILENT_FOR: Duration = Duration::from_secs(10);
 
-/// Follows the records until nobody looks any more.
+/// Reads the records periodically and publishes the problems found. Stops when the receiver is dropped.
 pub fn watch(workers: WorkerRecords, snapshots: watch::Receiver<Arc<Snapshot>>) -> watch::Receiver<Vec<Finding>> {
     let (found, findings) = watch::channel(Vec::new());
     tokio::spawn(async move {
@@ -50,8 +52,8 @@ pub fn watch(workers: WorkerRecords, snapshots: watch::Receiver<Arc<Snapshot>>) 
     findings
 }
 
-/// Of the nodes that live the first: one reading is enough for all, and what it has seen is lost when its agent is started again.
-/// Two of them may share a machine.
+/// Returns true if this node is among the first live nodes. One node would be enough, but its history is lost when its
+/// agent restarts, and two nodes may share a machine.
 fn looks(snapshot: &Snapshot) -> bool {
     let mut alive = snapshot.fleet.members.iter().filter(|member| member.liveness == Liveness::Alive).take(LOOKING);
     alive.any(|member| member.node == snapshot.node.node)
@@ -62,14 +64,15 @@ struct FramesLost(BTreeMap<String, LossCount>);
 
 #[derive(Debug)]
 struct LossCount {
-    /// Packets and frames, as its worker counted them last.
+    /// The worker's latest totals of lost packets and missed frames.
     counted: (u64, u64),
-    /// Those that are told of, and when the last of them was lost.
+    /// The recently lost packets and frames, and the time of the latest loss.
     lately: Option<((u64, u64), Instant)>,
 }
 
 impl FramesLost {
-    /// What was lost before the first look is nobody's news.
+    /// Updates the counters and returns the workers with recent losses. Losses from before a worker was first seen are
+    /// ignored.
     fn look(&mut self, now: Instant, records: &[WorkerRecord]) -> Vec<Finding> {
         let mut before = std::mem::take(&mut self.0);
         for record in records {
@@ -77,7 +80,7 @@ impl FramesLost {
             let counted = (record.counters.lost_packets, record.counters.missed_frames);
             let mut known = before.remove(&name).unwrap_or(LossCount { counted, lately: None });
             let last = std::mem::replace(&mut known.counted, counted);
-            // One that was started again counts from zero.
+            // A restarted worker counts from zero.
             let new = counted.0.checked_sub(last.0).zip(counted.1.checked_sub(last.1)).unwrap_or(counted);
             if new != (0, 0) {
                 let (packets, frames) = known.lately.map_or((0, 0), |(lost, _)| lost);
@@ -87,23 +90,28 @@ impl FramesLost {
         }
         let free = REMEMBERED.saturating_sub(self.0.len());
         self.0.extend(before.into_iter().take(free));
-        // Also of workers that this reading had no room for.
+        // Include workers that are missing from this batch of records.
         let tell = |(name, known): (&String, &mut LossCount)| {
             known.lately.take_if(|(_, last)| now.duration_since(*last) >= TOLD_FOR);
             let ((packets, frames), _) = known.lately?;
-            Some(kinds::FRAMES_LOST.found(name, format!("{frames} frame(s) and {packets} packet(s) lately")))
+            let count = crate::terminal::output::counted;
+            let why = format!("recently lost {} and {}", count(frames, "frame"), count(packets, "packet"));
+            Some(kinds::FRAMES_LOST.found(name, why))
         };
         self.0.iter_mut().filter_map(tell).collect()
     }
 }
 
-/// Workers that read, by worker and stream: what they said last, if anything, and since when they say nothing else.
+/// Tracks each connected worker and stream: the timestamp of its latest report, if any, and when that timestamp last
+/// changed.
 #[derive(Debug, Default)]
 struct Silent(BTreeMap<String, (Option<UnixMillis>, Instant)>);
 
 impl Silent {
-    /// A false alarm is worse than none: nothing is concluded while Redis or an agent that may know more is not heard, nor of
-    /// workers of a release that told nobody but Redis, or of one whose records this agent cannot read.
+    /// Returns the workers that read a stream but have stopped reporting.
+    ///
+    /// To avoid false alarms, this reports nothing while Redis or a relevant agent is unreachable. It also skips
+    /// workers of older releases, which report only to Redis, and workers whose records this agent cannot parse.
     fn look(&mut self, now: Instant, fleet: &Snapshot, workers: &FoundWorkers) -> Vec<Finding> {
         let before = std::mem::take(&mut self.0);
         if workers.is_unsure {
@@ -114,14 +122,14 @@ impl Silent {
             let legs = streams.iter().flat_map(|stream| stream.legs.iter().map(move |leg| (&stream.name, leg)));
             for (stream, leg) in legs.filter(|(_, leg)| leg.leg.has_record()) {
                 let name = worker_field(&leg.worker, stream);
-                // By its own clock, which may be wrong: only a change counts.
+                // The timestamp comes from the worker's clock, which may be wrong, so only a change matters.
                 let last = workers.heard.get(&name).copied();
                 if last.is_none() && workers.has_unreadable {
                     continue;
                 }
                 let (_, since) = before.get(&name).filter(|(known, _)| *known == last).copied().unwrap_or((last, now));
                 if now.duration_since(since) >= SILENT_FOR {
-                    let why = format!("it reads {stream} at {node}, and no word of it comes by Redis or an agent");
+                    let why = format!("reads {stream} on {node}, but none of its reports arrive through Redis or an agent");
                     found.entry(&leg.worker).or_insert_with(|| kinds::WORKER_DEAF.found(&leg.worker, why));
                 }
                 self.0.insert(name, (last, since));
@@ -131,7 +139,7 @@ impl Silent {
     }
 }
 
-/// The streams of one that is silent are those of before.
+/// Returns true if the node is alive. The stream list of any other node is stale.
 fn lives(fleet: &Snapshot, node: &NodeId) -> bool {
     fleet.fleet.members.iter().any(|member| member.node == *node && member.liveness == Liveness::Alive)
 }
@@ -161,12 +169,12 @@ mod tests {
             let found = frames_lost.look(start + Duration::from_secs(seconds), &[record(packets, frames)]);
             found.into_iter().map(|finding| finding.concerned.why).collect::<Vec<_>>()
         };
-        assert_eq!(look(0, 7, 0), [] as [&str; 0], "nobody knows when that was");
-        assert_eq!(look(5, 7, 50), ["50 frame(s) and 0 packet(s) lately"]);
-        assert_eq!(look(300, 9, 50), ["50 frame(s) and 2 packet(s) lately"]);
+        assert_eq!(look(0, 7, 0), [] as [&str; 0], "the time of earlier losses is unknown");
+        assert_eq!(look(5, 7, 50), ["recently lost 50 frames and 0 packets"]);
+        assert_eq!(look(300, 9, 50), ["recently lost 50 frames and 2 packets"]);
         assert_eq!(look(900, 9, 50), [] as [&str; 0]);
-        assert_eq!(look(905, 0, 0), [] as [&str; 0], "started again");
-        assert_eq!(look(910, 0, 3), ["3 frame(s) and 0 packet(s) lately"]);
+        assert_eq!(look(905, 0, 0), [] as [&str; 0], "the worker restarted");
+        assert_eq!(look(910, 0, 3), ["recently lost 3 frames and 0 packets"]);
     }
 
     #[test]
@@ -176,7 +184,7 @@ mod tests {
             let found = frames_lost.look(start + Duration::from_secs(seconds), &[record(0, frames)]);
             found.into_iter().map(|finding| finding.concerned.why).collect::<String>()
         };
-        let lately = |frames: u64| format!("{frames} frame(s) and 0 packet(s) lately");
+        let lately = |frames: u64| format!("recently lost {frames} frames and 0 packets");
         assert_eq!(
             [look(0, 0), look(3, 50), look(6, 0), look(9, 2)],
             [String::new(), lately(50), lately(50), lately(52)]
@@ -203,7 +211,7 @@ mod tests {
         assert_eq!(told, [0, 0, 1]);
     }
 
-    /// One node, where these legs read `cam1`.
+    /// Returns a snapshot of one node on which these legs read `cam1`.
     fn reads(legs: &[(&str, &str)]) -> Snapshot {
         let node = NodeId::new("d1").expect("valid");
         let leg = |(worker, leg): &(&str, &str)| Leg {
@@ -244,15 +252,15 @@ mod tests {
         assert_eq!(["a", "c"].map(|name| looks(&mut fleet, name)), [false, true]);
     }
 
-    /// Leg ids of this library, and of one before.
+    /// Leg IDs in the formats of the current worker library and of an older one.
     const NEW: &str = "99a5feed-e9db-8679-97d9-820192c2d840";
     const OLD: &str = "99a5feed-e9db-4679-97d9-820192c2d840";
 
     #[test]
     fn a_worker_that_reads_and_says_nothing_is_told_of_after_ten_seconds_and_only_when_nobody_can_have_heard_it() {
         let (mut silent, start) = (Silent::default(), Instant::now());
-        let fleet = reads(&[("anpr-1", NEW), ("deaf", NEW), ("before", OLD)]);
-        // One agent takes no reports, and more workers are there than are listed: neither hides what these say.
+        let fleet = reads(&[("anpr-1", NEW), ("quiet", NEW), ("before", OLD)]);
+        // A truncated list of workers must not suppress the check.
         let sure = FoundWorkers { left_out: 3_000, ..FoundWorkers::default() };
         let mut look = |seconds: u64, said: u64, workers: &FoundWorkers| {
             let heard = [("anpr-1/cam1".to_owned(), UnixMillis(said))].into();
@@ -261,15 +269,15 @@ mod tests {
             found.into_iter().map(|finding| finding.concerned.name).collect::<Vec<_>>()
         };
         assert_eq!(look(0, 1, &sure), [] as [&str; 0]);
-        assert_eq!(look(9, 2, &sure), [] as [&str; 0], "it may just have come");
-        assert_eq!(look(10, 3, &sure), ["deaf"]);
+        assert_eq!(look(9, 2, &sure), [] as [&str; 0], "the worker may have just connected");
+        assert_eq!(look(10, 3, &sure), ["quiet"]);
         let unsure = FoundWorkers { is_unsure: true, ..sure.clone() };
-        assert_eq!(look(12, 3, &unsure), [] as [&str; 0], "an agent is silent that may know of it");
-        assert_eq!(look(15, 3, &sure), [] as [&str; 0], "and others may be late to hear of it");
+        assert_eq!(look(12, 3, &unsure), [] as [&str; 0], "an unreachable agent may have its reports");
+        assert_eq!(look(15, 3, &sure), [] as [&str; 0], "the timeout restarts after the uncertainty ends");
         assert_eq!(look(24, 3, &sure), [] as [&str; 0]);
-        assert_eq!(look(25, 3, &sure), ["anpr-1", "deaf"], "one says nothing any more");
-        assert_eq!(look(27, 4, &sure), ["deaf"]);
+        assert_eq!(look(25, 3, &sure), ["anpr-1", "quiet"], "anpr-1 has stopped reporting");
+        assert_eq!(look(27, 4, &sure), ["quiet"]);
         let unreadable = FoundWorkers { has_unreadable: true, ..sure };
-        assert_eq!(look(28, 4, &unreadable), [] as [&str; 0], "it may be of a newer release");
+        assert_eq!(look(28, 4, &unreadable), [] as [&str; 0], "the worker may run a newer release");
     }
 }

@@ -1,7 +1,7 @@
-//! The inventory of pulled cameras, read again and again: a file, or the registry's hash `cameras`.
+//! Watches the inventory of pulled cameras, which comes from a file, the fleet settings or the `cameras` hash in Redis.
 //!
-//! What changes is parsed and told, and what is wrong with single entries with it; what cannot be read at all is told once,
-//! and the node stays with what it had.
+//! Each change is parsed and sent to the node, together with any errors in individual entries. If the inventory cannot
+//! be read at all, that is reported once and the node keeps its current cameras.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,16 +15,16 @@ use tokio::time::MissedTickBehavior;
 use crate::config::{CameraFields, ClusterKey, ConfigErrors, Inventory, LONGEST_INVENTORY};
 use crate::node::cameras::InventoryNews;
 
-/// The file is read this often; a read that finds the same bytes costs nothing more.
+/// How often the file is read. Unchanged contents are not parsed again.
 const READ_EVERY: Duration = Duration::from_secs(2);
 
-/// Who writes it in place may be half way: a change is one when it is still there so much later.
+/// A change is accepted only if the contents are the same after this delay, because the file may be half written.
 const SETTLED_AFTER: Duration = Duration::from_millis(500);
 
-/// 20 s: by then it is no slow copy, but a file that is written all the time.
+/// Gives up after 20 s. A file that changes for that long is being rewritten continuously, not copied slowly.
 const LOOKS_AT_MOST: usize = 40;
 
-/// Reads `path` until the receiver is dropped. The file may be replaced, rewritten in place, or go for a while.
+/// Watches `path` until the receiver is dropped. The file may be replaced, rewritten in place, or temporarily missing.
 pub fn watch_file(path: PathBuf, key: ClusterKey) -> mpsc::Receiver<InventoryNews> {
     let (news, receiver) = mpsc::channel(4);
     tokio::spawn(async move {
@@ -50,7 +50,8 @@ pub fn watch_file(path: PathBuf, key: ClusterKey) -> mpsc::Receiver<InventoryNew
     receiver
 }
 
-/// Cameras of the fleet's settings, from the first one on that there is. Their text comes whole, and checked.
+/// Watches the cameras in the fleet settings. Sends nothing until the settings first contain a camera. The text is
+/// always complete and validated.
 pub fn of_settings(mut texts: watch::Receiver<Option<Arc<str>>>, key: ClusterKey) -> mpsc::Receiver<InventoryNews> {
     let (news, receiver) = mpsc::channel(4);
     tokio::spawn(async move {
@@ -76,7 +77,7 @@ pub fn of_settings(mut texts: watch::Receiver<Option<Arc<str>>>, key: ClusterKey
     receiver
 }
 
-/// What the file holds once it stands still, or as it was `last`.
+/// Returns the file's contents once they stop changing, or immediately if they equal `last`.
 async fn settled(path: &Path, last: Option<&Result<String, String>>) -> Result<String, String> {
     let mut found = read(path).await;
     for _ in 0..LOOKS_AT_MOST {
@@ -89,22 +90,22 @@ async fn settled(path: &Path, last: Option<&Result<String, String>>) -> Result<S
             return found;
         }
     }
-    Err(format!("{} is another one at every look; let it stand for a second", path.display()))
+    Err(format!("{} keeps changing; it must stay unchanged for one second to be loaded", path.display()))
 }
 
 async fn read(path: &Path) -> Result<String, String> {
-    let unreadable = |error: std::io::Error| format!("{} cannot be read: {error}", path.display());
+    let unreadable = |error: std::io::Error| format!("cannot read {}: {error}", path.display());
     let file = tokio::fs::File::open(path).await.map_err(unreadable)?;
     let mut bytes = Vec::new();
     file.take(LONGEST_INVENTORY as u64 + 1).read_to_end(&mut bytes).await.map_err(unreadable)?;
     if bytes.len() > LONGEST_INVENTORY {
-        return Err(format!("{} is longer than {} MiB", path.display(), LONGEST_INVENTORY >> 20));
+        return Err(format!("{} is larger than {} MiB", path.display(), LONGEST_INVENTORY >> 20));
     }
     let text = text_of(bytes).map_err(unreadable)?;
-    // What a full disk or a power cut leaves of a file.
+    // A full disk or a power failure can leave an empty file, which must not remove all cameras.
     if text.trim().is_empty() {
         return Err(format!(
-            "{} is empty; if no camera is to be pulled, write that into it as a comment",
+            "{} is empty; to pull no cameras, put a comment in the file",
             path.display()
         ));
     }
@@ -113,7 +114,8 @@ async fn read(path: &Path) -> Result<String, String> {
 
 type Parse<T> = Box<dyn Fn(&T) -> Result<Inventory, ConfigErrors> + Send + Sync>;
 
-/// What was read last, so that only changes are told: the text of a file, or the [`CameraFields`] of the registry's hash.
+/// Parses an inventory and remembers the last input, so that only changes are reported. `T` is the text of a file or
+/// the [`CameraFields`] of the Redis hash.
 pub struct Reading<T> {
     parse: Parse<T>,
     last: Option<Result<T, String>>,
@@ -139,13 +141,13 @@ impl<T: PartialEq> Reading<T> {
     }
 
     pub fn take(&mut self, read: Result<T, String>) -> Option<InventoryNews> {
-        // A password file may change while the inventory stays.
+        // A password file can change while the inventory stays the same.
         if !self.has_password_files && self.last.as_ref() == Some(&read) {
             return None;
         }
         let parsed = read.as_ref().map(|text| (self.parse)(text));
         if let Ok(parsed) = &parsed {
-            // Of one that is wrong it is not known.
+            // If parsing failed, assume that the inventory has password files.
             self.has_password_files = parsed.as_ref().map_or(true, |inventory| inventory.has_password_files);
         }
         let (wrong, news) = match parsed {
@@ -192,7 +194,7 @@ mod tests {
         assert!(matches!(reading.take(Ok("x".to_owned())), Some(InventoryNews::Refused { .. })));
         assert_eq!(reading.take(Ok("x".to_owned())), None);
         assert!(matches!(reading.take(Err("gone".to_owned())), Some(InventoryNews::Unavailable(_))));
-        assert!(matches!(reading.take(one("a")), Some(InventoryNews::Taken(_))), "back to the one before");
+        assert!(matches!(reading.take(one("a")), Some(InventoryNews::Taken(_))), "the earlier inventory is restored");
     }
 
     #[test]
@@ -207,7 +209,7 @@ mod tests {
             other => panic!("{other:?}"),
         };
         assert_eq!(names(reading.take(Ok(text.clone()))), (1, 1, 1));
-        assert_eq!(reading.take(Ok(text.clone())), None, "told once");
+        assert_eq!(reading.take(Ok(text.clone())), None, "reported only once");
         std::fs::write(folder.path().join("cam.password"), "secret\n").unwrap();
         assert_eq!(names(reading.take(Ok(text))), (2, 0, 0));
     }
@@ -236,11 +238,11 @@ mod tests {
             let json = format!(r#"{{"url":"rtsp://10.0.0.1/s","user":"u","password_file":{file:?}}}"#);
             [("site/gate".to_owned(), json)].into()
         };
-        // Whoever writes Redis must not be told the fleet's key by way of a camera of his own.
+        // Write access to Redis must not allow stealing the cluster key by using it as the password of a rogue camera.
         std::fs::write(whole.path().join("cluster.key"), "0f0f\n").unwrap();
         for outside in [whole.path().join("cluster.key"), "../cluster.key".into(), folder.join("../cluster.key")] {
             let read = Inventory::of_fields(&fields(&outside), &folder, &KEY).unwrap();
-            assert!(read.cameras.is_empty() && read.problems.to_string().contains("lies outside of"), "{outside:?}");
+            assert!(read.cameras.is_empty() && read.problems.to_string().contains("is outside"), "{outside:?}");
         }
         let fields = fields(&secret);
         let mut reading = Reading::of_registry(folder, KEY);
@@ -249,7 +251,7 @@ mod tests {
             other => panic!("{other:?}"),
         };
         assert_eq!(good(reading.take(Ok(fields.clone()))), 0);
-        assert_eq!(reading.take(Ok(fields.clone())), None, "told once");
+        assert_eq!(reading.take(Ok(fields.clone())), None, "reported only once");
         std::fs::write(&secret, "first\n").unwrap();
         assert_eq!(good(reading.take(Ok(fields))), 1);
     }
@@ -267,9 +269,9 @@ mod tests {
         let Some(InventoryNews::Taken(second)) = news.recv().await else { panic!("it changed") };
         assert_ne!(first.hash, second.hash);
         std::fs::write(&path, "").unwrap();
-        assert!(matches!(news.recv().await, Some(InventoryNews::Unavailable(_))), "it lets go of no camera");
+        assert!(matches!(news.recv().await, Some(InventoryNews::Unavailable(_))), "an empty file removes no cameras");
         std::fs::write(&path, "# none").unwrap();
-        let Some(InventoryNews::Taken(none)) = news.recv().await else { panic!("that is meant") };
+        let Some(InventoryNews::Taken(none)) = news.recv().await else { panic!("a comment is a valid empty inventory") };
         assert!(none.cameras.is_empty());
     }
 
@@ -282,7 +284,7 @@ mod tests {
         std::fs::write(&path, text(20)).unwrap();
         let mut news = watch_file(path.clone(), KEY);
         assert!(matches!(news.recv().await, Some(InventoryNews::Taken(all)) if all.cameras.len() == 20));
-        // Longer than from one look to the next.
+        // Keep writing for longer than the read interval.
         for written in 1..=30 {
             std::fs::write(&path, text(written)).unwrap();
             tokio::time::sleep(Duration::from_millis(100)).await;

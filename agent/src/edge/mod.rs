@@ -1,5 +1,7 @@
-//! Everything outside, one module per thing. An edge turns what it sees into an `Event` and carries
-//! out `Effect`s; it makes no decision about the fleet.
+//! The adapters: the I/O code around the pure node, with one module per external system. An adapter turns what it
+//! observes into an `Event` and carries out `Effect`s. It makes no decisions about the fleet.
+//!
+//! Larger adapters are separate crates, which this module re-exports.
 
 pub mod certificates;
 pub mod collectors;

@@ -1,5 +1,5 @@
-//! The names under which cameras and viewers reach the fleet for ever: where they lead, looked up every so often, and from where
-//! load balancers ask this node. `node/verdict/names` compares the two.
+//! Resolves the stable DNS names that cameras and viewers use to reach the fleet, and records the addresses from which
+//! load balancers poll this node. The node compares the two to detect a name that points to the wrong place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,44 +17,46 @@ use super::load_balancer::Shown;
 use crate::node::publishing::balancers::{ASKS, SILENT_FOR};
 use crate::node::verdict::names::{Leads, Page, StableNames};
 
-/// Between two looks while every name has an address.
+/// The lookup interval while every name resolves.
 const LOOK_UP_EVERY: Duration = Duration::from_secs(60);
-/// Where one has none, or nobody answers.
+/// The lookup interval while a name has no address or DNS does not respond.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A balancer asks every second or two. One that is started again is none the less there.
+/// A balancer is forgotten after this long without a poll. Balancers poll every second or two, so this outlasts a
+/// restart.
 const ASKER_GONE: Duration = Duration::from_secs(60);
-/// Addresses that are kept: a fleet has a few balancers, and anybody may ask.
+/// The maximum number of addresses to keep. A fleet has few balancers, but the agent-check port is unauthenticated.
 const ADDRESSES: usize = 16;
 
 figures! {
     FIGURES;
     gauge NAMES = "mtxfleet_stable_names",
-        "Names in `balancer.names`, by what this node's resolver says of them; where they lead is judged by the \
-         problem `name_astray`. Labels: `leads`: `somewhere`, `nowhere`, `unknown`.";
+        "Number of names in `balancer.names`, by DNS lookup result on this node. The problem `name_astray` \
+         reports names with wrong addresses. Labels: `leads`: `somewhere`, `nowhere`, `unknown`.";
 }
 
-/// `balancer.names` and `balancer.addresses`.
+/// The values of `balancer.names` and `balancer.addresses`.
 pub type Wanted = (Vec<String>, Vec<Network>);
 
-/// Looks the names up until it is dropped.
+/// Resolves the names in the background until it is dropped.
 #[derive(Debug)]
 pub struct Names {
     leads: watch::Receiver<BTreeMap<String, Leads>>,
     wanted: watch::Receiver<Wanted>,
-    /// Where others reach this machine, for a balancer beside the agent: it asks from loopback.
+    /// This machine's advertised address. It stands in for a balancer on the same machine, which polls from loopback.
     here: IpAddr,
-    /// Where a balancer shows streams.
+    /// The address of the web page on which a balancer shows streams.
     shown: watch::Receiver<Option<Shown>>,
-    /// When each asked last, and how often in a row.
+    /// For each polling address, the time of its last poll and its number of consecutive polls.
     askers: BTreeMap<IpAddr, (Instant, u32)>,
-    /// What [`Self::news`] gave last.
+    /// The last value that [`Self::take_update`] returned.
     told: StableNames,
 }
 
 impl Names {
-    /// `resolver` makes one anew for each look, so that a changed `resolv.conf` is seen and nothing comes from a cache.
+    /// Starts resolving the names. `resolver` is called for each lookup, so that changes to `resolv.conf` take effect
+    /// and no result is cached.
     pub fn follow(
         wanted: watch::Receiver<Wanted>,
         here: IpAddr,
@@ -67,13 +69,13 @@ impl Names {
         Self { leads, wanted, here, shown, askers: BTreeMap::new(), told: StableNames::default() }
     }
 
-    /// With where balancers show streams, as they tell the agent-check.
+    /// Adds the web page addresses that balancers announce in their agent checks.
     #[must_use]
     pub fn with_pages(self, shown: watch::Receiver<Option<Shown>>) -> Self {
         Self { shown, ..self }
     }
 
-    /// A load balancer asked for this node's word.
+    /// Records an agent check from a load balancer.
     pub fn asked_from(&mut self, address: IpAddr) {
         let now = Instant::now();
         self.askers.retain(|_, (asked, _)| now.duration_since(*asked) < ASKER_GONE);
@@ -87,12 +89,12 @@ impl Names {
         }
     }
 
-    /// One beside the agent asks from loopback.
+    /// Returns the address that identifies a poller. Loopback is replaced by this machine's address.
     fn seen_at(&self, address: IpAddr) -> IpAddr {
         if address.is_loopback() { self.here } else { address.to_canonical() }
     }
 
-    /// What is known now, when that is something else than before. Waits for nothing.
+    /// Returns the current state if it has changed since the last call. Does not block.
     pub fn news(&mut self) -> Option<StableNames> {
         let now = self.look();
         if now == self.told {
@@ -110,7 +112,7 @@ impl Names {
         let askers: Vec<IpAddr> = self.askers.iter().filter_map(asks).collect();
         let page = self.shown.borrow().and_then(|(from, page)| {
             let from = self.seen_at(from);
-            // Anybody may say so.
+            // The announcement is unauthenticated, so accept it only from an address that polls like a balancer.
             let at = SocketAddr::new(if page.at.ip().is_unspecified() { from } else { page.at.ip() }, page.at.port());
             askers.contains(&from).then_some(Page { at, ..page })
         });
@@ -131,10 +133,10 @@ impl Names {
     }
 }
 
-/// As this machine is configured, but for its own `/etc/hosts`, which no camera reads.
+/// Builds a resolver from the system configuration. It ignores `/etc/hosts`, because cameras do not see that file.
 ///
 /// # Errors
-/// When there is no such configuration.
+/// Fails if the system has no resolver configuration.
 pub fn system_resolver() -> Result<TokioResolver, String> {
     let mut builder = TokioResolver::builder_tokio().map_err(|error| error.to_string())?;
     builder.options_mut().ip_strategy = LookupIpStrategy::Ipv4AndIpv6;
@@ -169,19 +171,19 @@ async fn look_up_for_ever(
 }
 
 async fn look_up(resolver: &TokioResolver, name: &str) -> Leads {
-    // Cameras have other search domains than this machine.
+    // Use a fully qualified name, because cameras do not share this machine's search domains.
     let whole = format!("{}.", name.trim_end_matches('.'));
     match tokio::time::timeout(LOOKUP_TIMEOUT, resolver.lookup_ip(whole)).await {
-        // Name servers give them in another order each time.
+        // Sort the addresses, because name servers rotate their order.
         Ok(Ok(found)) => Leads::To(found.iter().collect::<BTreeSet<_>>().into_iter().take(ADDRESSES).collect()),
         Ok(Err(error)) if error.is_no_records_found() => Leads::Nowhere,
         Ok(Err(error)) => unknown(name, &error),
-        Err(_) => unknown(name, "no answer in time"),
+        Err(_) => unknown(name, "timed out"),
     }
 }
 
 fn unknown(name: &str, why: &(impl std::fmt::Display + ?Sized)) -> Leads {
-    tracing::debug!(name, %why, "not looked up; it is tried again");
+    tracing::debug!(name, %why, "DNS lookup failed; retrying");
     Leads::Unknown
 }
 
@@ -202,7 +204,8 @@ mod tests {
     use crate::node::driven::World;
     use crate::node::event::Event;
 
-    /// `live.fleet.test` leads to one address, `old.fleet.test` nowhere, and of all others nothing can be said.
+    /// A mock DNS server. `live.fleet.test` has one address, `old.fleet.test` does not exist, and all other names get
+    /// SERVFAIL.
     async fn name_server(socket: Arc<UdpSocket>) {
         let mut question = [0; 1_500];
         while let Ok((length, from)) = socket.recv_from(&mut question).await {
@@ -249,10 +252,10 @@ mod tests {
         world.apply(Event::Names(names.news().expect("it is new")));
         (0..20).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
         let problems = world.node.health_view(world.now, "fleet").problems;
-        let astray = problems.iter().find(|problem| problem.problem == "name_astray").expect("one leads nowhere");
+        let astray = problems.iter().find(|problem| problem.problem == "name_astray").expect("one name does not resolve");
         assert_eq!(
             astray.concerns.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            ["old.fleet.test (it has no address)"]
+            ["old.fleet.test (the name does not resolve)"]
         );
         let shown: Vec<f64> = names.collector()().iter().map(|sample| sample.value).collect();
         assert_eq!(shown, [1.0; 3]);
@@ -260,21 +263,21 @@ mod tests {
 
         for (asked, asker) in [[10, 0, 0, 3], [127, 0, 0, 1]].into_iter().enumerate() {
             names.asked_from(asker.into());
-            assert_eq!(names.look().askers.len(), asked, "somebody tried the port");
+            assert_eq!(names.look().askers.len(), asked, "a single connection is not a balancer");
             (0..2).for_each(|_| names.asked_from(asker.into()));
         }
-        assert_eq!(names.look().askers, [IpAddr::from([10, 0, 0, 3]), [10, 0, 0, 7].into()], "one is beside the agent");
+        assert_eq!(names.look().askers, [IpAddr::from([10, 0, 0, 3]), [10, 0, 0, 7].into()], "a loopback poller counts as this machine");
         (0..200).for_each(|stranger| (0..3).for_each(|_| names.asked_from([10, 1, 0, stranger].into())));
         assert_eq!(names.look().askers.len(), ADDRESSES);
-        assert!(names.news().is_some() && names.news().is_none(), "told once");
+        assert!(names.news().is_some() && names.news().is_none(), "reported only once");
 
         let mut nameless = Names::follow(watch::channel(Wanted::default()).1, [10, 0, 0, 7].into(), system_resolver);
         (0..3).for_each(|_| nameless.asked_from([10, 0, 0, 3].into()));
-        assert_eq!(nameless.look().askers.len(), 1, "a network of [access] may hold it");
+        assert_eq!(nameless.look().askers.len(), 1, "pollers are tracked without names, to compare them with the networks in [access]");
         for (from, watch) in [([10, 0, 0, 3], "http://10.0.0.3:9888/"), ([10, 0, 0, 4], "")] {
             let page = Page { is_tls: false, at: "0.0.0.0:9888".parse().expect("an address") };
             nameless = nameless.with_pages(watch::channel(Some((from.into(), page))).1);
-            assert_eq!(nameless.look().watch(), watch, "only a balancer is believed");
+            assert_eq!(nameless.look().watch(), watch, "only a balancer's announcement is accepted");
         }
     }
 }

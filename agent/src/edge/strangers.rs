@@ -1,5 +1,5 @@
-//! Names whoever is connected to this node's MediaMTX without a login that would let it in again, while the fleet is closed; and cameras
-//! that have gone so, and are refused since.
+//! Reports clients of this node's MediaMTX that are still connected but could not authenticate again, once the fleet
+//! requires authentication. It also reports such cameras after they disconnect, because they can no longer publish.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::mediamtx::MediaMtx;
 use crate::node::verdict::kinds;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// A camera that nobody misses after so long is no camera any more.
+/// How long a locked-out camera is reported. After that it is assumed to be decommissioned.
 const MISSED_FOR: Duration = Duration::from_secs(86_400);
 
 pub fn watch(
@@ -28,7 +28,7 @@ pub fn watch(
 ) -> Finder {
     let (found, seen) = watch::channel(Vec::<Finding>::new());
     tokio::spawn(async move {
-        // By stream: who published it, and when that was seen last.
+        // For each stream, the publisher's address and when it was last seen.
         let mut cameras = BTreeMap::<String, (String, Instant)>::new();
         while !found.is_closed() {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -37,7 +37,7 @@ pub fn watch(
                 found.send_replace(Vec::new());
                 continue;
             }
-            // While MediaMTX is away, nobody is connected.
+            // If MediaMTX is down, no client is connected.
             let all = here(&mediamtx, &doorman).await.unwrap_or_default();
             let now = Instant::now();
             let publishes = all.iter().filter(|stranger| stranger.publishes);
@@ -52,11 +52,11 @@ pub fn watch(
             };
             cameras.retain(|stream, (_, last)| *last == now || (last.elapsed() < MISSED_FOR && !is_there(stream)));
             let gone = cameras.iter().filter(|(_, (_, last))| *last != now).map(|(stream, (address, _))| {
-                kinds::NO_LOGIN.found(stream, format!("{address} published it at {node}, and gets in no more"))
+                kinds::NO_LOGIN.found(stream, format!("{address} published this stream on {node} and can no longer authenticate"))
             });
             let connected = all.iter().map(|StrangerView { stream, publishes, address, .. }| {
                 let does = if *publishes { "publishes" } else { "watches" };
-                kinds::NO_LOGIN.found(stream, format!("{address} {does} it at {node}"))
+                kinds::NO_LOGIN.found(stream, format!("{address} {does} this stream on {node}"))
             });
             found.send_replace(connected.chain(gone).collect());
         }

@@ -1,4 +1,5 @@
-//! The machine's figures: processors and memory by sysinfo, disk space by `statvfs`. No processes, no device lists.
+//! Samples the machine's CPU and memory use with sysinfo, and its free disk space with `statvfs`. It does not list
+//! processes or devices, which keeps sampling cheap.
 
 use std::path::PathBuf;
 use std::sync::mpsc;
@@ -9,28 +10,28 @@ use sysinfo::{MemoryRefreshKind, System};
 
 use crate::node::server::sample::MachineSample;
 
-/// Samples without an answer of the disk.
+/// Free space becomes unknown after this many samples without a response from the disk.
 const UNANSWERED_AT_MOST: u32 = 5;
 
-/// Takes a [`MachineSample`] in some tens of microseconds; meant for once a second. (sysinfo takes no new figure of the
-/// processors within 200 ms of the last.)
+/// Takes a [`MachineSample`] in tens of microseconds. It is meant to be called once per second, and sysinfo does not
+/// refresh CPU usage more often than every 200 ms.
 #[derive(Debug)]
 pub struct MachineSampler {
     system: Option<System>,
     recordings: Option<Disk>,
-    /// The use of the processors is a difference between two looks, so the first one yields none.
+    /// False until the first sample. CPU usage is the difference between two samples, so the first one has none.
     looked_before: bool,
 }
 
 impl MachineSampler {
-    /// `recording_dir` need not exist yet: the disk that it would be on counts.
+    /// `recording_dir` does not have to exist yet. The sampler measures the file system that would contain it.
     pub fn new(recording_dir: Option<PathBuf>) -> Self {
         let system =
-            System::new().inspect_err(|error| tracing::warn!(%error, "the machine's figures are unknown here")).ok();
+            System::new().inspect_err(|error| tracing::warn!(%error, "cannot read this machine's CPU and memory usage")).ok();
         Self { system, recordings: recording_dir.map(Disk::new), looked_before: false }
     }
 
-    /// What cannot be read is `None`.
+    /// Takes a sample. Values that cannot be read are `None`.
     pub fn sample(&mut self) -> MachineSample {
         let (cpu, memory) = match &mut self.system {
             Some(system) => {
@@ -45,7 +46,8 @@ impl MachineSampler {
     }
 }
 
-/// Looked at on a thread of its own: a network file system whose server is gone does not answer, nor return.
+/// Measures free space on a dedicated thread, because `statvfs` can block forever on a network file system whose server
+/// is down.
 #[derive(Debug)]
 struct Disk {
     looks: mpsc::Sender<()>,
@@ -64,7 +66,7 @@ impl Disk {
         Self { looks, found, free: free.unwrap_or_default(), unanswered: 0 }
     }
 
-    /// As of the last look, which a silent disk makes unknown.
+    /// Returns the latest measurement, or `None` if the disk has stopped responding.
     fn free(&mut self) -> Option<u64> {
         match self.found.try_recv() {
             Ok(free) => {
@@ -74,7 +76,7 @@ impl Disk {
             Err(_) => self.unanswered = self.unanswered.saturating_add(1),
         }
         if self.unanswered == UNANSWERED_AT_MOST {
-            tracing::warn!("the disk of mediamtx.recording_dir does not answer; its free space is unknown");
+            tracing::warn!("the disk of mediamtx.recording_dir is not responding, so its free space is unknown");
         }
         self.free.filter(|_| self.unanswered < UNANSWERED_AT_MOST)
     }
@@ -82,7 +84,7 @@ impl Disk {
 
 fn processors_in_use(system: &System) -> Option<f32> {
     let share = system.global_cpu_usage() / 100.0;
-    // Without /proc there are no processors, and sysinfo says 0 % of them.
+    // Without /proc, sysinfo finds no CPUs and reports 0 % usage.
     (!system.cpus().is_empty() && share.is_finite()).then(|| share.clamp(0.0, 1.0))
 }
 
@@ -113,7 +115,7 @@ mod tests {
         let free_at = |path: PathBuf| MachineSampler::new(Some(path)).sample().disk_free.unwrap();
         let parent = free_at(dir.path().into());
         let child = free_at(dir.path().join("not/yet"));
-        // Others write to this disk meanwhile.
+        // Allow for other processes that write to this disk.
         assert!(parent.abs_diff(child) < (1 << 30), "{parent} {child}");
     }
 

@@ -1,7 +1,8 @@
-//! What systemd hears: that a process is ready, and of the agent then that it is alive, for as long as its event loop turns, or while
-//! it waits to be told which machine it is on.
+//! Sends readiness and watchdog notifications to systemd. The agent feeds the watchdog while its event loop runs, and
+//! while it waits for instance metadata at startup.
 //!
-//! The protocol is a datagram of `KEY=VALUE` lines (sd_notify(3)). Where systemd did not start the agent, nothing is sent.
+//! Each notification is a datagram of `KEY=VALUE` lines (see sd_notify(3)). Nothing is sent if systemd did not start
+//! the process.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
@@ -10,10 +11,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-/// An agent that waits for longer says that it is ready all the same: systemd ends one that has not after 90 s.
+/// An agent that is still waiting after this long reports readiness anyway, because systemd kills a service that is not
+/// ready within 90 s.
 const STARTS_WITHIN: Duration = Duration::from_secs(10);
 
-/// Where systemd listens, and how long it waits for a word before it starts the agent again.
+/// A connection to systemd's notification socket, with the unit's watchdog timeout.
 #[derive(Debug)]
 pub struct Systemd {
     socket: UnixDatagram,
@@ -22,16 +24,16 @@ pub struct Systemd {
 }
 
 impl Systemd {
-    /// By the environment that it gives to a unit with `Type=notify` and `WatchdogSec=`.
+    /// Reads the environment that systemd sets for a unit with `Type=notify` and `WatchdogSec=`.
     pub fn of_environment() -> Option<Self> {
         let variable = |name| std::env::var(name).ok();
         let is_for_us = variable("WATCHDOG_PID").is_none_or(|pid| pid == std::process::id().to_string());
         let watchdog = variable("WATCHDOG_USEC").filter(|_| is_for_us).and_then(|micros| micros.parse().ok());
         let found = Self::at(&variable("NOTIFY_SOCKET")?, watchdog.map(Duration::from_micros));
-        found.inspect_err(|error| tracing::warn!(%error, "systemd hears nothing of this process")).ok()
+        found.inspect_err(|error| tracing::warn!(%error, "cannot connect to systemd's notification socket")).ok()
     }
 
-    /// A name that begins with `@` is no file.
+    /// A name that starts with `@` is an abstract socket rather than a file.
     fn at(socket: &str, watchdog: Option<Duration>) -> io::Result<Self> {
         let listens = match socket.strip_prefix('@') {
             Some(name) => SocketAddr::from_abstract_name(name)?,
@@ -44,7 +46,8 @@ impl Systemd {
         self.say("READY=1");
     }
 
-    /// For what comes before the event loop, and may take days, such as the rest of a machine in a warm pool.
+    /// Keeps systemd satisfied while `wait` runs before the event loop starts. This can take days on an instance in a
+    /// warm pool.
     pub async fn while_waiting<T>(&self, wait: impl Future<Output = T>) -> T {
         let (mut wait, mut word, mut pause) = (std::pin::pin!(wait), "READY=1", STARTS_WITHIN);
         loop {
@@ -57,8 +60,8 @@ impl Systemd {
         }
     }
 
-    /// Says that the agent is ready when the event loop has first changed `shown`, and that it is alive at its later
-    /// changes. Ends with the event loop.
+    /// Reports readiness on the first change of `snapshots`, and feeds the watchdog on later changes. Returns when the
+    /// event loop ends.
     pub async fn follow<T>(self, mut shown: watch::Receiver<T>) {
         let mut word = "READY=1";
         while shown.changed().await.is_ok() {
@@ -71,7 +74,7 @@ impl Systemd {
 
     fn say(&self, word: &str) {
         if let Err(error) = self.socket.send_to_addr(word.as_bytes(), &self.listens) {
-            tracing::warn!(%error, word, "systemd did not hear it");
+            tracing::warn!(%error, word, "cannot send a notification to systemd");
         }
     }
 }
@@ -99,11 +102,11 @@ mod tests {
             loop_turns.send_replace(());
             assert_eq!(heard().await, "WATCHDOG=1");
         }
-        // Held up: three times as long as the agent would wait at most.
+        // Stall the loop for three times the notification interval.
         let silent = tokio::time::timeout(Duration::from_millis(30), systemd.recv(&mut [0; 64])).await;
-        assert!(silent.is_err(), "a loop that stands still is not alive");
+        assert!(silent.is_err(), "a stalled loop must not feed the watchdog");
         drop(loop_turns);
-        following.await.expect("it ends with the event loop");
+        following.await.expect("the task ends with the event loop");
     }
 
     #[tokio::test(start_paused = true)]
@@ -119,7 +122,7 @@ mod tests {
             Some(String::from_utf8_lossy(&word[..length]).into_owned())
         };
         told.while_waiting(tokio::time::sleep(Duration::from_secs(5))).await;
-        assert_eq!(heard(), None, "it is ready when its event loop turns");
+        assert_eq!(heard(), None, "after a short wait, the event loop reports readiness");
         told.while_waiting(tokio::time::sleep(Duration::from_secs(30))).await;
         let words: Vec<String> = std::iter::from_fn(heard).collect();
         assert_eq!(words, ["READY=1", "WATCHDOG=1", "WATCHDOG=1"], "after 10, 17.5 and 25 s");

@@ -1,8 +1,8 @@
-//! Webhooks, as the Standard Webhooks specification has them
+//! Delivers fleet events to webhooks according to the Standard Webhooks specification
 //! (<https://github.com/standard-webhooks/standard-webhooks/blob/main/spec/standard-webhooks.md>).
 //!
-//! One task and one bounded queue for each hook: a receiver that hangs holds up nobody else. `docs/ref/events.md` is
-//! this page for receivers.
+//! Each hook has its own task and bounded queue, so a slow receiver does not delay the others. `docs/ref/events.md`
+//! describes the format for receivers.
 
 #[cfg(test)]
 mod tests;
@@ -31,10 +31,10 @@ use super::last_error::LastError;
 use super::tls::install_crypto;
 use crate::node::verdict::kinds;
 
-/// Events that wait for one hook; beyond it new ones are dropped and counted.
+/// The maximum number of queued events per hook. Further events are dropped and counted.
 const WAITING: usize = 1_000;
 
-/// `[[webhook]]`.
+/// One `[[webhook]]` table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebhookSettings {
     pub url: Url,
@@ -42,46 +42,48 @@ pub struct WebhookSettings {
     pub events: Vec<String>,
 }
 
-/// `[[webhook]]`.
+/// Reads one `[[webhook]]` table.
 pub fn webhook(section: &Section<'_>) -> Option<WebhookSettings> {
-    section.about("A receiver of [events](events.md#webhooks). Each node posts its own.");
-    let url = section.key("url", "Where events are posted.").required("https://hooks.example/mtxfleet", http_url);
+    section.about("A receiver for [events](events.md#webhooks). Each node sends its own events.");
+    let url = section.key("url", "URL that events are posted to.").required("https://hooks.example/mtxfleet", http_url);
     let secret = section
         .key(
             "secret",
-            "Signs them: `whsec_` and base64 of 24 to 64 bytes, as from `echo whsec_$(openssl rand -base64 32)`.",
+            "Secret for signing events: `whsec_` followed by 24 to 64 bytes in base64. Generate one with \
+             `echo whsec_$(openssl rand -base64 32)`.",
         )
         .required("whsec_...", |text| {
             let wrong =
-                "must be whsec_ and base64 of 24 to 64 bytes; make it with: echo whsec_$(openssl rand -base64 32)";
+                "must be whsec_ followed by 24 to 64 bytes in base64; generate one with: echo \
+                 whsec_$(openssl rand -base64 32)";
             key_of(text).map(|_| Secret::new(text)).ok_or_else(|| wrong.to_owned())
         });
-    let events = section.key("events", "The [types](http-api.md#fleetevent) that go there; with none, all.").list(
+    let events = section.key("events", "The [event types](http-api.md#fleetevent) to send. An empty list sends all events.").list(
         &["drain.*", "node.state"],
         |text| {
             if EventKind::NAMES.iter().any(|event| matches(text, event)) {
                 Ok(text.to_owned())
             } else {
-                Err(format!("{text:?} is no event; choose from {}", EventKind::NAMES.join(", ")))
+                Err(format!("{text:?} is not an event type; choose from {}", EventKind::NAMES.join(", ")))
             }
         },
     );
     Some(WebhookSettings { url: url?, secret: secret?, events })
 }
 
-/// Of a secret that is as it should be.
+/// Decodes the signing key. Returns `None` if the secret is malformed.
 fn key_of(secret: &str) -> Option<Vec<u8>> {
     STANDARD.decode(secret.strip_prefix("whsec_")?).ok().filter(|key| (24..=64).contains(&key.len()))
 }
 
-/// Limits of a delivery.
+/// The timeouts and retry schedule of a delivery.
 #[derive(Debug, Clone)]
 struct Retries {
-    /// For one attempt, from connection to the head of the answer.
+    /// The timeout of one attempt, from connecting until the response headers arrive.
     attempt: Duration,
-    /// Pauses before the second attempt and those after it.
+    /// The delay before each retry.
     pauses: Vec<Duration>,
-    /// Longest pause that a receiver may ask for by `Retry-After`, and that between two tries while it takes nothing.
+    /// The maximum delay that `Retry-After` may request. It is also the interval at which a failed receiver is probed.
     longest: Duration,
 }
 
@@ -95,7 +97,7 @@ impl Default for Retries {
     }
 }
 
-/// Takes events for all hooks. The hooks end when it is dropped, and its clones.
+/// Queues events for all hooks. The hook tasks end when the last clone is dropped.
 #[derive(Debug, Clone, Default)]
 pub struct Webhooks {
     hooks: Arc<Mutex<Vec<Running>>>,
@@ -117,7 +119,7 @@ struct Delivery {
 }
 
 impl Webhooks {
-    /// From now on these are the hooks, each with a task of its own. One that is as before keeps the events that wait for it.
+    /// Replaces the set of hooks. An unchanged hook keeps its task and its queued events.
     pub fn follow(&self, settings: &[WebhookSettings]) {
         let mut hooks = self.hooks.lock().unwrap_or_else(PoisonError::into_inner);
         let running = |(at, settings): (usize, &WebhookSettings)| {
@@ -136,7 +138,7 @@ impl Webhooks {
         self.hooks.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sends the event to every hook that wants it. Never waits.
+    /// Queues the event for every hook that subscribes to it. Does not block.
     pub fn send(&self, event: &FleetEvent) {
         let mut delivery = None;
         for (queue, hook) in self.hooks().iter().filter(|(_, hook)| hook.wants(event.what.name())) {
@@ -144,7 +146,7 @@ impl Webhooks {
                 id: event.id.as_str().to_owned(),
                 body: serde_json::to_vec(event).unwrap_or_default().into(),
             });
-            // Counted before it is sent: its task may take it off again at once.
+            // Increment before sending, because the hook's task may decrement immediately.
             hook.waiting.fetch_add(1, Relaxed);
             if queue.try_send(Message::Event(delivery.clone())).is_err() {
                 hook.waiting.fetch_sub(1, Relaxed);
@@ -153,7 +155,7 @@ impl Webhooks {
         }
     }
 
-    /// Waits until every event sent before was taken or given up, at most `within`. True when all were.
+    /// Waits until all queued events have been delivered or dropped. Returns false if `timeout` elapses first.
     pub async fn flush(&self, within: Duration) -> bool {
         let flushed = self.hooks().into_iter().map(async |(queue, _)| {
             let (done, wait) = oneshot::channel();
@@ -163,7 +165,7 @@ impl Webhooks {
         tokio::time::timeout(within, all).await.is_ok_and(|flushed| flushed.into_iter().all(|done| done))
     }
 
-    /// For [`super::diagnostics::Diagnostics`].
+    /// Returns a problem finder for [`super::diagnostics::Diagnostics`] that reports failing hooks.
     pub fn finder(&self, node: NodeId) -> Finder {
         let all = self.clone();
         Box::new(move || {
@@ -174,7 +176,7 @@ impl Webhooks {
         })
     }
 
-    /// For [`super::http::Metrics::register_collector`].
+    /// Returns a collector for [`super::http::Metrics::register_collector`].
     pub fn collector(&self) -> Collector {
         let all = self.clone();
         Box::new(move || {
@@ -195,15 +197,16 @@ impl Webhooks {
 
 figures! {
     FIGURES;
-    counter DELIVERED = "mtxfleet_webhook_delivered_total", "Events that its receiver took (2xx). Labels: `hook`.";
-    counter FAILED = "mtxfleet_webhook_failed_attempts_total", "Attempts that failed. Labels: `hook`.";
+    counter DELIVERED = "mtxfleet_webhook_delivered_total", "Events that the receiver accepted with a 2xx status. Labels: `hook`.";
+    counter FAILED = "mtxfleet_webhook_failed_attempts_total", "Failed delivery attempts. Labels: `hook`.";
     counter DROPPED = "mtxfleet_webhook_dropped_total",
-        "Events given up: five attempts failed, too many waiting, or the hook was stopped by 410. Labels: `hook`.";
-    gauge QUEUED = "mtxfleet_webhook_waiting", "Events that wait. Labels: `hook`.";
+        "Events dropped after five failed attempts, because the queue was full, or because the receiver \
+         returned 410 Gone. Labels: `hook`.";
+    gauge QUEUED = "mtxfleet_webhook_waiting", "Events queued for delivery. Labels: `hook`.";
 }
-/// One receiver.
+/// The settings and counters of one webhook receiver.
 struct Hook {
-    /// Host and number, for logs and metrics: the rest of a URL is often a secret.
+    /// The host and position of the hook, for logs and metrics. The rest of the URL often contains a secret.
     name: String,
     settings: WebhookSettings,
     key: Vec<u8>,
@@ -211,9 +214,9 @@ struct Hook {
     failed: AtomicU64,
     dropped: AtomicU64,
     waiting: AtomicU64,
-    /// It answered `410 Gone`.
+    /// True once the receiver has returned `410 Gone`.
     stopped: AtomicBool,
-    /// With the last event.
+    /// The error of the most recent delivery, if it failed.
     last_error: LastError,
 }
 
@@ -223,7 +226,7 @@ impl std::fmt::Debug for Hook {
     }
 }
 
-/// An attempt after which there may be another.
+/// A failed attempt that may be retried.
 #[derive(Debug)]
 struct Failure {
     why: String,
@@ -249,14 +252,14 @@ impl Hook {
         self.settings.events.is_empty() || self.settings.events.iter().any(|wanted| matches(wanted, event))
     }
 
-    /// Why its receiver does not hear what happens.
+    /// Returns the reason why events are not reaching the receiver, if they are not.
     fn fails(&self) -> Option<String> {
         let is_stopped = self.stopped.load(Relaxed);
-        let gone = is_stopped.then(|| "it answered 410 Gone, and is told nothing more".to_owned());
+        let gone = is_stopped.then(|| "the receiver returned 410 Gone, so no more events are sent".to_owned());
         Some(format!("{}: {}", self.name, gone.or_else(|| self.last_error.lately(Duration::MAX))?))
     }
 
-    /// Makes an attempt, and another after each of `pauses`. False where all have failed.
+    /// Tries to deliver the event, retrying after each of `pauses`. Returns false if every attempt failed.
     async fn deliver(
         &self,
         client: &reqwest::Client,
@@ -268,7 +271,7 @@ impl Hook {
         while let Err(Failure { why, retry_after }) = self.attempt(client, delivery).await {
             self.failed.fetch_add(1, Relaxed);
             let Some(&pause) = pauses.next() else {
-                tracing::warn!(hook = self.name, event = delivery.id, why, "a webhook's event is given up");
+                tracing::warn!(hook = self.name, event = delivery.id, why, "dropping a webhook event after repeated failures");
                 self.last_error.note(Some(why));
                 return false;
             };
@@ -278,7 +281,7 @@ impl Hook {
         true
     }
 
-    /// One that is stopped makes none, and has not failed.
+    /// Makes one delivery attempt. A stopped hook sends nothing and reports success.
     async fn attempt(&self, client: &reqwest::Client, delivery: &Delivery) -> Result<(), Failure> {
         if self.stopped.load(Relaxed) {
             return Ok(());
@@ -291,27 +294,27 @@ impl Hook {
             .header("webhook-timestamp", timestamp)
             .header("webhook-signature", signature(&self.key, &delivery.id, timestamp, &delivery.body))
             .body(delivery.body.clone());
-        // Without the URL, which may hold a secret.
+        // Omit the URL from the error, because it may contain a secret.
         let unsent = |error: reqwest::Error| Failure { why: error.without_url().to_string(), retry_after: None };
         let answer = request.send().await.map_err(unsent)?;
         match answer.status() {
             status if status.is_success() => _ = self.delivered.fetch_add(1, Relaxed),
             StatusCode::GONE => {
-                tracing::warn!(hook = self.name, "the webhook answered 410 Gone and is stopped");
+                tracing::warn!(hook = self.name, "the webhook receiver returned 410 Gone; disabling the hook");
                 self.stopped.store(true, Relaxed);
             }
             status => {
                 let waits = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&status);
                 let after = answer.headers().get("retry-after").and_then(|value| value.to_str().ok()?.parse().ok());
                 let retry_after = after.filter(|_| waits).map(Duration::from_secs);
-                return Err(Failure { why: format!("it answered {status}"), retry_after });
+                return Err(Failure { why: format!("the receiver returned {status}"), retry_after });
             }
         }
         Ok(())
     }
 }
 
-/// Whether the filter `wanted`, a name or the begin of some with `*` after it, takes the event.
+/// Returns true if the event name matches `wanted`, which is either a full name or a prefix followed by `*`.
 pub(crate) fn matches(wanted: &str, event: &str) -> bool {
     match wanted.strip_suffix('*') {
         Some(begin) => event.starts_with(begin),
@@ -319,7 +322,7 @@ pub(crate) fn matches(wanted: &str, event: &str) -> bool {
     }
 }
 
-/// The header `webhook-signature`: version 1, HMAC-SHA256 over id, timestamp and body.
+/// Computes the `webhook-signature` header: version 1, an HMAC-SHA256 of the ID, timestamp and body.
 fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
     let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes a key of any length");
     mac.update(format!("{id}.{timestamp}.").as_bytes());
@@ -329,13 +332,14 @@ fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
 
 async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, retries: Retries) {
     install_crypto();
-    // A receiver that redirects is refused: the signature is for this URL's owner.
+    // Do not follow redirects, because the signed event is meant only for the configured URL.
     let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(retries.attempt);
     let client = match client.user_agent(concat!("mtxfleet/", env!("CARGO_PKG_VERSION"))).build() {
         Ok(client) => client,
-        Err(error) => return hook.last_error.note(Some(format!("nothing can be sent from this machine: {error}"))),
+        Err(error) => return hook.last_error.note(Some(format!("cannot create an HTTP client: {error}"))),
     };
-    // Given up, and tried again now and then: the next event may be days away, and nobody knew that the receiver is back.
+    // The last dropped event is retried periodically. The next event may be days away, and the receiver would be
+    // reported as failing until then.
     let mut lost: Option<Delivery> = None;
     loop {
         match (tokio::time::timeout(retries.longest, messages.recv()).await, &lost) {

@@ -1,4 +1,5 @@
-//! Everything outside: where effects go, and events come from. `command/agent/` starts it.
+//! The handles through which the event loop receives events and performs effects. `command/agent/` starts the adapters
+//! behind them.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -27,7 +28,7 @@ use crate::node::drain::Saved;
 use crate::node::event::{Checked, Event, Peer};
 use crate::node::sizing::controls::SavedControls;
 
-/// What goes to the node as it comes, from any number of parts.
+/// The merged stream of events that components send directly to the node.
 pub type Events = SelectAll<BoxStream<'static, Event>>;
 
 pub struct Edges {
@@ -40,7 +41,7 @@ pub struct Edges {
     pub events: Events,
 }
 
-/// What faces the rest of the fleet.
+/// The adapters that communicate with the rest of the fleet.
 pub struct Fleet {
     pub facts: NodeFacts,
     pub gossip: Gossip,
@@ -48,39 +49,39 @@ pub struct Fleet {
     pub registry: Option<RegistryHandle>,
     pub registry_events: Option<mpsc::Receiver<RegistryEvent>>,
     pub cloud: Option<CloudHandle>,
-    /// On distribution nodes.
+    /// Present on distribution nodes only.
     pub resolver: Option<Arc<Resolver>>,
     pub balancers: Vec<Arc<dyn LoadBalancer>>,
     pub polls: mpsc::Receiver<Poll>,
     pub names: Names,
 }
 
-/// What faces this node's MediaMTX, and its machine.
+/// The adapters for this node's MediaMTX and machine.
 pub struct Server {
     pub mediamtx: Arc<MediaMtx>,
     pub warmer: Warmer,
     pub removed_paths: RemovedPaths,
-    /// On ingestion nodes.
+    /// Present on ingestion nodes only.
     pub pulls: Option<Pulls>,
-    /// Of cameras in the registry.
+    /// Parses the camera inventory when it is stored in Redis.
     pub inventory: inventory::Reading<CameraFields>,
     pub machine: MachineSampler,
-    /// `mediamtx.restart_command`; empty where none is configured.
+    /// The value of `mediamtx.restart_command`, which is empty if unset.
     pub restart_command: Vec<String>,
     pub checked: mpsc::Sender<Checked>,
 }
 
-/// What faces people and their programs.
+/// The adapters that serve operators and client programs.
 pub struct Api {
     pub requests: mpsc::Receiver<HttpRequest>,
     pub feed: EventFeed,
     pub webhooks: Webhooks,
-    /// Answers from this node's recordings that are under way.
+    /// The number of responses from this node's recordings that are in progress.
     pub recordings_fetched: Arc<AtomicU32>,
     pub forwarder: Forwarder,
 }
 
-/// What the node keeps in the state folder.
+/// The files in which the node persists its state.
 pub struct Files {
     pub drain: StateFile<Saved>,
     pub terms: StateFile<Terms>,

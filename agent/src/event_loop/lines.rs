@@ -1,11 +1,13 @@
-//! An event as a line of this agent's log: what happened, to whom, and why.
+//! Formats fleet events as lines for the agent's log.
 
 use mtxfleet_wire::{EventKind, Ill, NodeId, Problem, StreamName};
 
-/// Streams that a line names.
+use crate::terminal::output::counted;
+
+/// The maximum number of streams or subjects to name in one line.
 const NAMED: usize = 3;
 
-/// `None` where the node that it happened to, this one, has said it already, with the reason.
+/// Describes an event of node `of`. Returns `None` for events that the node already logs itself, with more detail.
 pub(super) fn line(of: &NodeId, own: &NodeId, what: &EventKind) -> Option<String> {
     Some(match what {
         EventKind::NodeJoined { .. }
@@ -13,40 +15,42 @@ pub(super) fn line(of: &NodeId, own: &NodeId, what: &EventKind) -> Option<String
         | EventKind::DrainCancelled { .. }
         | EventKind::DrainEnded(_) => return None,
         EventKind::NodeStateChanged { .. } if of == own => return None,
-        EventKind::NodeStateChanged { from, to, why } => format!("it was {from}, and is {to}: {why}"),
-        EventKind::NodeSuspected => "it answers nobody: nothing new is sent there".to_owned(),
-        EventKind::NodeHealth(health) if health.ills.is_empty() => "nothing ails it any more".to_owned(),
+        EventKind::NodeStateChanged { from, to, why } => format!("node changed from {from} to {to}: {why}"),
+        EventKind::NodeSuspected => "node is not responding to any peer and receives no new connections".to_owned(),
+        EventKind::NodeHealth(health) if health.ills.is_empty() => "node is healthy again".to_owned(),
         EventKind::NodeHealth(health) => {
             let ills: Vec<&str> = health.ills.iter().copied().map(Ill::as_str).collect();
-            let end = if health.hopeless { "; it asks to be replaced" } else { "" };
-            format!("it is ill: {}; MediaMTX was started again {} time(s){end}", ills.join(", "), health.restarts)
+            let end = if health.hopeless { "; it needs replacement" } else { "" };
+            format!("node is unhealthy: {}; MediaMTX restarts: {}{end}", ills.join(", "), health.restarts)
         }
-        EventKind::NodeReplaced { instance, why } => format!("its instance {instance} is replaced: {why}"),
+        EventKind::NodeReplaced { instance, why } => format!("replacing instance {instance}: {why}"),
         EventKind::DrainNotice(notice) => {
-            format!("drain {}: {} leg(s) hear that they will have to move", notice.drain, notice.legs.len())
+            format!("drain {}: sent advance notice to {}", notice.drain, counted(notice.legs.len(), "worker connection"))
         }
-        EventKind::DrainMove(order) => format!("drain {}: {} leg(s) are to move now", order.drain, order.legs.len()),
+        EventKind::DrainMove(order) => {
+            format!("drain {}: asked {} to move", order.drain, counted(order.legs.len(), "worker connection"))
+        }
         EventKind::CamerasTaken { streams, from } => {
-            let from = from.as_ref().map(|from| format!(", which {from} had")).unwrap_or_default();
-            format!("it pulls {}{from}", named(streams.iter()))
+            let from = from.as_ref().map(|from| format!(", taken over from {from}")).unwrap_or_default();
+            format!("now pulling {}{from}", named(streams.iter()))
         }
         EventKind::CamerasHandedOver { hand_over, record } => {
             let moved = record.as_ref().map(|record| format!(": {}", named(record.moved.keys()))).unwrap_or_default();
-            format!("{hand_over}: cameras are handed over{moved}")
+            format!("{hand_over}: handed over cameras{moved}")
         }
         EventKind::CamerasUnreachable { streams, why } => {
             let why = why.iter().next().map(|(stream, why)| format!("; {stream}: {why}")).unwrap_or_default();
-            format!("these cameras deliver nothing: {}{why}", named(streams.iter()))
+            format!("cameras are sending no data: {}{why}", named(streams.iter()))
         }
-        EventKind::CamerasReachable { streams } => format!("these cameras deliver again: {}", named(streams.iter())),
+        EventKind::CamerasReachable { streams } => format!("cameras are sending data again: {}", named(streams.iter())),
         EventKind::InventoryTaken { hash, cameras, wrong } => {
-            format!("inventory {hash} is in force, with {cameras} camera(s), without {} that are wrong", wrong.count)
+            format!("loaded inventory {hash} with {}; invalid entries skipped: {}", counted(cameras, "camera"), wrong.count)
         }
         EventKind::InventoryRefused { problems, first } => {
-            format!("the newest inventory is not in force: {problems} error(s), the first: {first}")
+            format!("rejected the new inventory because of {}; the first is: {first}", counted(problems, "error"))
         }
         EventKind::ProblemFound(problem) => format!("{}; {} -> {}", about(problem), problem.means, problem.helps),
-        EventKind::ProblemSolved(problem) => format!("it is over: {}", about(problem)),
+        EventKind::ProblemSolved(problem) => format!("resolved: {}", about(problem)),
     })
 }
 
@@ -75,23 +79,23 @@ mod tests {
         let died = EventKind::NodeStateChanged {
             from: NodeState::Active,
             to: NodeState::Offline,
-            why: "not heard of for long".to_owned(),
+            why: "timed out".to_owned(),
         };
-        assert_eq!(line(&other, &me, &died).as_deref(), Some("it was active, and is offline: not heard of for long"));
+        assert_eq!(line(&other, &me, &died).as_deref(), Some("node changed from active to offline: timed out"));
         assert_eq!(line(&me, &me, &died), None);
         let streams: Vec<StreamName> = (1..6).map(|n| StreamName::new(format!("cam{n}")).expect("valid")).collect();
         let taken = EventKind::CamerasTaken { streams, from: Some(other.clone()) };
-        assert_eq!(line(&me, &me, &taken).as_deref(), Some("it pulls cam1, cam2, cam3 and 2 more, which d2 had"));
+        assert_eq!(line(&me, &me, &taken).as_deref(), Some("now pulling cam1, cam2, cam3 and 2 more, taken over from d2"));
         let problem = Problem {
             problem: "node_dead".to_owned(),
             severity: Severity::Critical,
             concerns: vec![Concerned { name: "d2".to_owned(), why: "gone".to_owned() }],
             more: 4,
             means: "It is gone.".to_owned(),
-            helps: "look".to_owned(),
+            helps: "check it".to_owned(),
             since: UnixMillis(1),
         };
         let found = line(&me, &me, &EventKind::ProblemFound(problem));
-        assert_eq!(found.as_deref(), Some("critical node_dead: d2 (gone) and 4 more; It is gone. -> look"));
+        assert_eq!(found.as_deref(), Some("critical node_dead: d2 (gone) and 4 more; It is gone. -> check it"));
     }
 }

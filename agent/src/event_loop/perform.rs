@@ -1,4 +1,4 @@
-//! Effects, each handed to the edge that carries it out.
+//! Performs the node's effects by passing each one to the adapter that is responsible for it.
 
 use std::sync::Arc;
 
@@ -15,9 +15,12 @@ use crate::node::effect::Effect;
 use crate::node::event::Event;
 
 impl EventLoop {
-    /// In order, since what must be on disk first stands first. Gossip of the drain does not wait for that: hundreds of workers report
-    /// at a time, which changes nothing else, and is written once for all at the next tick. An agent that is killed before it asks them
-    /// again; at worst the record lacks what they counted.
+    /// Performs the effects in order. The node lists persistence first, so state reaches the disk before anything acts
+    /// on it.
+    ///
+    /// Gossiping the drain's progress is the exception. Hundreds of workers may report together, so their reports are
+    /// saved in one write at the next tick. If the agent is killed before that, it asks the workers again. At worst the
+    /// drain record lacks their counters.
     pub(super) async fn perform(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             if !matches!(effect, Effect::Persist(_) | Effect::Publish(OwnReport::Drain(_))) {
@@ -31,7 +34,7 @@ impl EventLoop {
         if let Some(saved) = self.unsaved.take()
             && let Err(error) = self.edges.files.drain.save(saved).await
         {
-            tracing::error!(%error, "the drain's state is not on disk; free space in node.state_dir");
+            tracing::error!(%error, "cannot save the drain state; check the free space in node.state_dir");
         }
     }
 
@@ -39,10 +42,11 @@ impl EventLoop {
         let Edges { fleet, server, api, files, .. } = &mut self.edges;
         match effect {
             Effect::Publish(report) => {
-                // Workers wait for a drain at every agent, and whoever has older settings asks for these at once.
+                // Gossip these immediately. Workers learn of a drain from any agent, and peers with older settings need
+                // to fetch the new ones.
                 let is_urgent = matches!(report, OwnReport::Drain(_) | OwnReport::Moves(_) | OwnReport::Settings(_));
                 if let Err(error) = fleet.gossip.set(report).await {
-                    tracing::warn!(%error, "not gossiped: the others keep what they heard last");
+                    tracing::warn!(%error, "cannot gossip a report; peers keep the previous one");
                 }
                 if is_urgent {
                     fleet.gossip.tell().await;
@@ -50,7 +54,7 @@ impl EventLoop {
             }
             Effect::PersistControls(saved) => {
                 if let Err(error) = files.controls.save(Some(saved)).await {
-                    tracing::error!(%error, "pauses and protection are not on disk; free space in node.state_dir");
+                    tracing::error!(%error, "cannot save the pause and protection state; check the free space in node.state_dir");
                 }
             }
             Effect::Project(projection) => {
@@ -93,7 +97,7 @@ impl EventLoop {
             Effect::SaveTerms(terms) => {
                 let saved = files.terms.save(Some(terms)).await;
                 if let Err(error) = &saved {
-                    tracing::error!(%error, "the terms are not on disk; free space in node.state_dir");
+                    tracing::error!(%error, "cannot save the election terms; check the free space in node.state_dir");
                 }
                 self.happened.push_back(Event::TermsSaved { terms, done: saved.is_ok() });
             }
@@ -124,7 +128,7 @@ impl EventLoop {
                         None => mediamtx.disconnect(protocol, &session).await,
                     };
                     if let Err(error) = done {
-                        tracing::warn!(%error, session, "not disconnected; it is asked again");
+                        tracing::warn!(%error, session, "cannot disconnect a session; retrying");
                     }
                 });
             }
@@ -144,7 +148,7 @@ impl EventLoop {
             }
             Effect::Answer { ticket, answer } => {
                 if let Some(waiting) = self.answers.remove(&ticket) {
-                    // Who asked may have gone.
+                    // The client may have disconnected.
                     let _ = waiting.send(answer);
                 }
             }

@@ -1,4 +1,4 @@
-//! The loop with real edges on loopback, and nobody at their other ends.
+//! Tests the event loop with real adapters on loopback, but without any peers or MediaMTX.
 
 use std::path::Path;
 
@@ -23,7 +23,8 @@ use crate::edge::system::MachineSampler;
 use crate::edge::webhook::Webhooks;
 use crate::node::driven::settings;
 
-/// With its state in `dir`. What it hears of peers is what a task of gossip that panicked leaves.
+/// Builds an event loop that keeps its state in `dir`. Its peer channel is closed, as it would be after the gossip task
+/// panicked.
 async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>) {
     crate::edge::tls::install_crypto();
     let clock = Clock::start();
@@ -114,7 +115,7 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>) {
 
 #[tokio::test]
 async fn an_agent_whose_gossip_has_ended_ends_with_an_error() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (agent, first) = an_agent(dir.path()).await;
     let run = agent.run(first, std::future::pending());
     let ended = tokio::time::timeout(Duration::from_secs(20), run).await.expect("it ends");
@@ -123,16 +124,16 @@ async fn an_agent_whose_gossip_has_ended_ends_with_an_error() {
 
 #[tokio::test]
 async fn what_hundreds_of_workers_report_is_one_write_and_on_disk_before_anything_is_done() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (mut agent, ..) = an_agent(dir.path()).await;
-    // To write that there is no drain is to remove it.
+    // Persisting "no drain" removes the file, which makes the write observable.
     let file = dir.path().join("drain.json");
     let reported = || [Effect::Persist(None), Effect::Publish(OwnReport::Drain(None))];
     std::fs::write(&file, "").expect("written");
     for _ in 0..300 {
         agent.perform(reported().into()).await;
     }
-    assert!(file.exists(), "it was written for a report");
+    assert!(file.exists(), "a report alone must not trigger a write");
     agent.save().await;
     assert!(!file.exists());
 

@@ -1,5 +1,5 @@
-//! The keys of a policy: one line for each, from which `[ingestion]` and `[distribution]` are read, `mtxfleet simulate --set`
-//! takes them, and `--set help` shows them. A new key is a field of [`Policy`] and a line here.
+//! The table of scaling policy keys. It drives the parsing of `[ingestion]` and `[distribution]`, `mtxfleet simulate
+//! --set`, and `--set help`. To add a key, add a field to [`Policy`] and a line here.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -14,20 +14,20 @@ pub(crate) struct Key {
     field: Field,
 }
 
-/// Where a key's value is in a policy, and what it may be in an agent's configuration. A policy that is only simulated may also
-/// be one that nobody would run: what [`Policy::errors`] takes.
+/// The location of a key's value in a policy, and its allowed range in an agent's configuration. A simulated policy may
+/// use any value that [`Policy::errors`] accepts.
 enum Field {
     Nodes(fn(&mut Policy) -> &mut u32),
-    /// 0: no limit.
+    /// A node count, where 0 means no limit.
     MostNodes(fn(&mut Policy) -> &mut Option<u32>),
     Number(fn(&mut Policy) -> &mut f64, RangeInclusive<f64>),
-    /// From 0 to 1; 0: it is not looked at.
+    /// A fraction from 0 to 1, where 0 disables the rule.
     Share(fn(&mut Policy) -> &mut Option<f64>),
-    /// Up to a day.
+    /// A duration of up to one day.
     Time(fn(&mut Policy) -> &mut Duration),
-    /// What a node carries, where the policy goes by this metric.
+    /// The capacity of one node, if the policy uses this metric.
     Carries(Metric, RangeInclusive<f64>),
-    /// The same in bits per second.
+    /// The capacity of one node in bits per second, if the policy uses this metric.
     CarriesBits(Metric),
 }
 
@@ -37,29 +37,31 @@ const fn key(name: &'static str, field: Field, meaning: &'static str) -> Key {
 
 #[rustfmt::skip]
 pub(crate) static KEYS: [Key; 19] = [
-    key("min", Field::Nodes(|p| &mut p.min), "nodes in service, at least"),
-    key("max", Field::Nodes(|p| &mut p.max), "nodes in service, at most"),
-    key("cameras_per_node", Field::Carries(Metric::Cameras, 1.0..=100_000.0), "cameras that one node carries"),
-    key("readers_per_node", Field::Carries(Metric::Readers, 1.0..=1_000_000.0), "viewers and workers that one node carries"),
-    key("inbound_per_node", Field::CarriesBits(Metric::Inbound), "bandwidth that one node receives; the figure that asks for the most nodes counts"),
-    key("outbound_per_node", Field::CarriesBits(Metric::Outbound), "bandwidth that one node sends; the figure that asks for the most nodes counts"),
-    key("headroom", Field::Number(|p| &mut p.headroom, -0.5..=10.0), "share of the load kept free on top of it"),
-    key("tolerance", Field::Number(|p| &mut p.tolerance, 0.0..=0.5), "share by which the wanted size must differ before anything is done"),
-    key("up_window", Field::Time(|p| &mut p.up_window), "more must be wanted this long before nodes are launched; of cameras 4 s at least, since one that moves counts twice"),
-    key("down_window", Field::Time(|p| &mut p.down_window), "less must be wanted all this time before a node is drained"),
-    key("assumed_lead", Field::Time(|p| &mut p.lead.assumed), "from a launch to its first reader, until it was measured"),
-    key("lag", Field::Time(|p| &mut p.lead.lag), "how old a figure is when it is decided on"),
-    key("slope_window", Field::Time(|p| &mut p.lead.window), "time over which the growth is measured; in less than 20 s none is seen"),
-    key("shrink_step", Field::Nodes(|p| &mut p.shrink_step), "nodes draining at once, at most"),
-    key("grow_step", Field::MostNodes(|p| &mut p.grow_step), "nodes launched by one decision, at most; 0: no limit"),
-    key("spare", Field::Number(|p| &mut p.spare, 0.0..=1000.0), "nodes' worth of capacity kept free on top of all; also parts of a node"),
-    key("gain", Field::Number(|p| &mut p.lead.gain, 0.0..=10.0), "how much of the growth foreseen within the lead is provided for"),
-    key("noise", Field::Number(|p| &mut p.lead.noise, 0.0..=100.0), "standard errors of the slope that count as noise"),
-    key("cpu_limit", Field::Share(|p| &mut p.cpu_limit), "mean share of all cores above which the cluster grows by a fifth, and no node goes; 0: CPU is not looked at"),
+    key("min", Field::Nodes(|p| &mut p.min), "Minimum number of nodes in service."),
+    key("max", Field::Nodes(|p| &mut p.max), "Maximum number of nodes in service."),
+    key("cameras_per_node", Field::Carries(Metric::Cameras, 1.0..=100_000.0), "Number of cameras that one node can handle."),
+    key("readers_per_node", Field::Carries(Metric::Readers, 1.0..=1_000_000.0), "Number of viewers and workers that one node can handle."),
+    key("inbound_per_node", Field::CarriesBits(Metric::Inbound), "Bandwidth that one node can receive. The metric that requires the most nodes determines the size."),
+    key("outbound_per_node", Field::CarriesBits(Metric::Outbound), "Bandwidth that one node can send. The metric that requires the most nodes determines the size."),
+    key("headroom", Field::Number(|p| &mut p.headroom, -0.5..=10.0), "Extra capacity to keep free, as a fraction of the load."),
+    key("tolerance", Field::Number(|p| &mut p.tolerance, 0.0..=0.5), "Fraction by which the desired size must differ from the current size before the orchestrator acts."),
+    key("up_window", Field::Time(|p| &mut p.up_window), "How long more nodes must be needed before they are launched. For cameras it is at least 4 s, because a \
+     moving camera is counted twice."),
+    key("down_window", Field::Time(|p| &mut p.down_window), "How long fewer nodes must be enough before a node is drained."),
+    key("assumed_lead", Field::Time(|p| &mut p.lead.assumed), "Assumed time from launching a node to its first reader, used until that time has been measured."),
+    key("lag", Field::Time(|p| &mut p.lead.lag), "Assumed age of the metrics when a decision is made."),
+    key("slope_window", Field::Time(|p| &mut p.lead.window), "Period over which load growth is measured. Growth is not detected with less than 20 s."),
+    key("shrink_step", Field::Nodes(|p| &mut p.shrink_step), "Maximum number of nodes that drain concurrently."),
+    key("grow_step", Field::MostNodes(|p| &mut p.grow_step), "Maximum number of nodes that one decision launches. 0 means no limit."),
+    key("spare", Field::Number(|p| &mut p.spare, 0.0..=1000.0), "Additional capacity to keep free, in nodes. Fractions are allowed."),
+    key("gain", Field::Number(|p| &mut p.lead.gain, 0.0..=10.0), "Multiplier for the load growth that is expected while a new node starts."),
+    key("noise", Field::Number(|p| &mut p.lead.noise, 0.0..=100.0), "Growth below this many standard errors is ignored as noise."),
+    key("cpu_limit", Field::Share(|p| &mut p.cpu_limit), "Mean CPU usage, from 0 to 1, above which the role grows by a fifth and no node is drained. 0 ignores \
+     CPU usage."),
 ];
 
-/// Puts what stands in a section into `policy`, which has the defaults; false where an error was noted. `shown_min` is how the
-/// documentation calls the default of `min`.
+/// Reads the section into `policy`, which holds the defaults. Returns false if there was an error. `shown_min` is the
+/// default of `min` as the documentation shows it.
 pub(super) fn read(section: &Section<'_>, policy: &mut Policy, shown_min: &str) -> bool {
     KEYS.iter().for_each(|key| key.read(section, policy, shown_min));
     section.are_good(&KEYS.each_ref().map(|key| key.name))
@@ -96,12 +98,12 @@ impl Key {
         }
     }
 
-    /// Sets it in a policy that is simulated. The policy is as it was when this fails.
+    /// Sets this key in a simulated policy.
     ///
     /// # Errors
-    /// Why the text does not do.
+    /// Fails if the value is invalid. The policy is then unchanged.
     pub(crate) fn set(&self, policy: &mut Policy, text: &str) -> Result<(), String> {
-        let elsewhere = || "the other role's policy has it, and this one does not".to_owned();
+        let elsewhere = || "this key only exists in the other role's policy".to_owned();
         match &self.field {
             Field::Nodes(at) => *at(policy) = number(text)?,
             Field::MostNodes(at) => *at(policy) = unless_none(text)?.filter(|step| *step > 0),
@@ -117,7 +119,7 @@ impl Key {
         Ok(())
     }
 
-    /// Its value as it is written; `None` where this policy does not have it.
+    /// Formats this key's value, or returns `None` if the policy does not have the key.
     pub(crate) fn show(&self, policy: &Policy) -> Option<String> {
         let policy = &mut policy.clone();
         Some(match &self.field {
@@ -141,7 +143,7 @@ fn show_bits(bits: f64) -> String {
 }
 
 fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("{text:?} is no number that fits"))
+    text.parse().map_err(|_| format!("{text:?} is not a valid number for this key"))
 }
 
 fn unless_none<T: std::str::FromStr>(text: &str) -> Result<Option<T>, String> {

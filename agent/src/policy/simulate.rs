@@ -1,4 +1,6 @@
-//! `mtxfleet simulate`: a scaling policy on weeks of virtual time, beside its peers' rules.
+//! `mtxfleet simulate` runs a scaling policy against weeks of generated or recorded load. It compares the result with
+//! the Kubernetes Horizontal Pod Autoscaler (HPA), AWS target tracking, a fixed size, and an ideal ("clairvoyant")
+//! autoscaler. The simulator itself is in `mtxfleet-leader`.
 
 mod keys;
 mod report;
@@ -22,49 +24,51 @@ use crate::terminal::output::say;
 
 #[derive(Debug, clap::Args)]
 pub struct Simulate {
-    /// Whose policy, and what the load is: cameras, or viewers and workers.
+    /// Role to simulate. The load is cameras for ingestion, and viewers and workers for distribution.
     #[arg(long, value_parser = role(), default_value = "distribution")]
     role: Role,
-    /// An agent's configuration, or only the role's section of it: the policy there is simulated.
+    /// File with the policy to simulate: an agent's configuration, or only the role's section of it.
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
-    /// One key of the policy, as in the file, e.g. --set spare=2; comes after it. `--set help` lists them.
+    /// Override one policy key, such as --set spare=2. Can be repeated. `--set help` lists the keys.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Load over time, lines of `TIME,READERS[,BANDWIDTH[,CPU]]`, as a dashboard exports it, instead of generated weeks.
+    /// Use recorded load instead of generated load. The file has lines of `TIME,READERS[,BANDWIDTH[,CPU]]`, as exported
+    /// from a dashboard.
     #[arg(long, value_name = "FILE")]
     csv: Option<PathBuf>,
-    /// Makes the generated weeks; a range, e.g. 1-10, compares frontiers for each seed.
+    /// Random seed for the generated load. A range such as 1-10 compares cost at equal service for each seed.
     #[arg(long, default_value = "1")]
     seed: String,
-    /// Generated weeks: 1-3 are there to tune on, 4-6 to report.
+    /// Weeks of generated load to simulate. Use 1-3 for tuning and 4-6 for reporting results.
     #[arg(long, default_value = "4-6")]
     weeks: String,
-    /// Readers in the evening of a good day, flash crowds not counted (800); cameras when all are installed (300).
+    /// Peak of the generated load: evening readers without flash crowds, or installed cameras [default: 800 readers or
+    /// 300 cameras].
     #[arg(long)]
     peak: Option<f64>,
-    /// From a node's launch to its first reader; without it the policy's `assumed_lead`.
+    /// Time from launching a node to its first reader [default: the policy's `assumed_lead`].
     #[arg(long, value_parser = units::duration)]
     lead: Option<Duration>,
-    /// How old a figure is when it is seen; the policy goes by its own key `lag`.
+    /// Actual age of the metrics that the autoscalers see. The policy assumes the value of its own `lag` key.
     #[arg(long, default_value = "5s", value_parser = units::duration)]
     lag: Duration,
-    /// How long a drain takes.
+    /// Duration of a drain.
     #[arg(long, default_value = "60s", value_parser = units::duration)]
     drain: Duration,
-    /// The peers' target: share of what a node carries.
+    /// Target utilization for HPA and AWS target tracking, as a fraction of a node's capacity.
     #[arg(long, default_value_t = 0.7)]
     target: f64,
-    /// Money an hour of a node costs.
+    /// Cost of one node per hour.
     #[arg(long, default_value_t = 0.17)]
     price: f64,
-    /// Sweep the main parameter of each rule, and compare at equal service.
+    /// Vary each autoscaler's main parameter, and compare their cost at equal service.
     #[arg(long)]
     frontier: bool,
-    /// Draw a picture of it.
+    /// Write a chart of the results to this SVG file.
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
-    /// Print JSON.
+    /// Print JSON instead of tables.
     #[arg(long)]
     json: bool,
 }
@@ -105,16 +109,16 @@ impl Simulate {
             std::fs::write(file, picture::draw(&comparison))
                 .with_context(|| format!("cannot write {}", file.display()))?;
             if !self.json {
-                say(format!("\n{} is drawn\n", file.display()))?;
+                say(format!("\nwrote {}\n", file.display()))?;
             }
         }
         Ok(())
     }
 
-    /// One line for each seed, and one for the mean of all: how the frontiers compare.
+    /// Compares mtxfleet's cost frontier with HPA's. Prints one line per seed and one for the mean.
     fn seeds(&self, seeds: std::ops::RangeInclusive<u64>) -> anyhow::Result<()> {
-        anyhow::ensure!(self.csv.is_none(), "--seed with a range makes weeks: take --csv away");
-        anyhow::ensure!(self.svg.is_none() && !self.json, "--svg and --json show one seed: give --seed one number");
+        anyhow::ensure!(self.csv.is_none(), "a --seed range generates its own load, so it cannot be combined with --csv");
+        anyhow::ensure!(self.svg.is_none() && !self.json, "--svg and --json support only one seed; pass a single number to --seed");
         let mut table = report::seeds();
         let (mut all, mut all_hpas) = (Vec::new(), Vec::new());
         for seed in seeds {
@@ -143,7 +147,7 @@ impl Simulate {
             drain: self.drain,
             per_node: per_node([Metric::Readers, Metric::Cameras]),
             bandwidth_per_node: per_node([Metric::Outbound, Metric::Inbound]),
-            // A schedule may ask for less than the policy's least, and for more than its most; the world lets it.
+            // Widen the limits to cover schedules, which may go below the policy's `min` or above its `max`.
             min: schedules().filter_map(|schedule| schedule.min).fold(policy.min, u32::min),
             max: schedules().filter_map(|schedule| schedule.max.max(schedule.min)).fold(policy.max, u32::max),
         }
@@ -159,7 +163,7 @@ impl Simulate {
     fn trace(&self, seed: u64) -> anyhow::Result<(Trace, String)> {
         if let Some(file) = &self.csv {
             let bytes = std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
-            let trace = Trace::from_csv_file(&bytes).with_context(|| format!("{} is no trace", file.display()))?;
+            let trace = Trace::from_csv_file(&bytes).with_context(|| format!("{} is not a valid load trace", file.display()))?;
             return Ok((trace, file.display().to_string()));
         }
         let weeks = range("--weeks", &self.weeks, 52)?;
@@ -167,7 +171,7 @@ impl Simulate {
         let usual = if self.role == Role::Ingestion { 300.0 } else { 800.0 };
         let peak = self.peak.unwrap_or(usual);
         if !(1.0..=1e7).contains(&peak) {
-            anyhow::bail!("--peak {peak}: write a number of {}, from 1 to 10000000", self.unit());
+            anyhow::bail!("--peak {peak}: expected a number of {} from 1 to 10000000", self.unit());
         }
         let what = format!("generated weeks {first} to {last} of seed {seed}");
         let trace = match self.role {
@@ -177,7 +181,7 @@ impl Simulate {
         Ok((trace, what))
     }
 
-    /// The role's defaults.
+    /// Returns the default policy of the role.
     fn base_policy(&self) -> Policy {
         match self.role {
             Role::Ingestion => ingestion_orchestrator::policy(),
@@ -185,20 +189,21 @@ impl Simulate {
         }
     }
 
-    /// As far as the trace has figures for it: what a trace never says would be missing for ever.
+    /// Builds the policy from the defaults, the file and the flags. Drops the rules for metrics that the trace lacks,
+    /// because those would never have a value.
     fn policy(&self, trace: &Trace) -> anyhow::Result<Policy> {
         let mut policy = self.base_policy();
         let mut errors = Vec::new();
         if let Some(file) = &self.policy {
             let text =
                 std::fs::read(file).and_then(text_of).with_context(|| format!("cannot read {}", file.display()))?;
-            let table: toml::Table = text.parse().with_context(|| format!("{} is no valid TOML", file.display()))?;
+            let table: toml::Table = text.parse().with_context(|| format!("{} is not valid TOML", file.display()))?;
             let has_sections = table.values().any(toml::Value::is_table);
             if has_sections {
                 let read = policy_of(&text, &file.display().to_string(), self.role, policy.clone());
                 read.map_or_else(|wrong| errors.extend(wrong.lines()), |read| policy = read);
             }
-            // Without sections it has the keys alone, and schedules as [[schedules]].
+            // A file without sections has the keys at the top level, and its schedules in `[[schedules]]`.
             for (key, value) in table.iter().filter(|_| !has_sections) {
                 if key == "schedules" {
                     let read = schedules(&text, &file.display().to_string());
@@ -209,28 +214,28 @@ impl Simulate {
                 errors.extend(keys::set(&mut policy, key, &text).err());
             }
         }
-        // Agents measure the lead of their world, and go by that.
+        // Real agents measure the lead time, so assume that the policy knows the simulated value.
         policy.lead.assumed = self.lead.unwrap_or(policy.lead.assumed);
         for set in &self.set {
             match set.split_once('=') {
                 Some((key, value)) => errors.extend(keys::set(&mut policy, key.trim(), value.trim()).err()),
-                None => errors.push(format!("--set {set}: write KEY=VALUE, for example spare=2")),
+                None => errors.push(format!("--set {set}: expected KEY=VALUE, for example spare=2")),
             }
         }
         errors.extend(policy.errors().iter().map(ToString::to_string));
         if !(0.05..=2.0).contains(&self.target) {
-            errors.push(format!("--target {}: write a share of what a node carries, from 0.05 to 2", self.target));
+            errors.push(format!("--target {}: expected a fraction of a node's capacity from 0.05 to 2", self.target));
         }
         if !(0.0..=1e6).contains(&self.price) {
-            errors.push(format!("--price {}: write what a node costs an hour, from 0 to 1000000", self.price));
+            errors.push(format!("--price {}: expected the hourly cost of a node, from 0 to 1000000", self.price));
         }
         let lead = self.lead.unwrap_or(policy.lead.assumed);
         for (flag, value) in [("--lead", lead), ("--lag", self.lag), ("--drain", self.drain)] {
             if value > Duration::from_secs(86_400) {
-                errors.push(format!("{flag}: is longer than a day"));
+                errors.push(format!("{flag}: must not be longer than one day"));
             }
         }
-        anyhow::ensure!(errors.is_empty(), "the policy cannot be used:\n  {}", errors.join("\n  "));
+        anyhow::ensure!(errors.is_empty(), "invalid policy:\n  {}", errors.join("\n  "));
         if trace.bandwidth.is_none() {
             policy.metrics.retain(|rule| matches!(rule.metric, Metric::Readers | Metric::Cameras));
         }
@@ -245,7 +250,7 @@ fn role() -> impl TypedValueParser<Value = Role> {
 }
 
 fn own(policy: Policy) -> Own {
-    Engine::new(policy).map(Own::new).expect("checked when it was read")
+    Engine::new(policy).map(Own::new).expect("the policy was validated when it was read")
 }
 
 fn reserves(name: &'static str, policy: &Policy, trace: &Trace, world: &World) -> Frontier {
@@ -268,13 +273,13 @@ fn frontiers(policy: &Policy, trace: &Trace, world: &World) -> Vec<Frontier> {
     ]
 }
 
-/// `4-6`, or `4` alone.
+/// Parses a range such as `4-6`, or a single number such as `4`.
 fn range(flag: &str, text: &str, most: u64) -> anyhow::Result<std::ops::RangeInclusive<u64>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let numbers = first.trim().parse::<u64>().ok().zip(last.trim().parse::<u64>().ok());
     match numbers.filter(|(first, last)| 1 <= *first && first <= last && *last <= most) {
         Some((first, last)) => Ok(first..=last),
-        None => anyhow::bail!("{flag} {text}: write for example 4 or 4-6, within 1 to {most}"),
+        None => anyhow::bail!("{flag} {text}: expected a number or range from 1 to {most}, for example 4 or 4-6"),
     }
 }
 

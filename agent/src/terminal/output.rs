@@ -1,11 +1,11 @@
-//! Printing that survives a reader which has seen enough, as in `mtxfleet streams | head`.
+//! Prints to standard output without panicking when the pipe is closed, as in `mtxfleet streams | head`.
 
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 
-/// Prints to standard output, as it stands.
+/// Prints the text without adding a newline. Exits successfully if the reader has closed the pipe.
 ///
 /// # Errors
-/// What the output says, except that nobody reads it any more: that ends the program well, at once.
+/// Fails on any other write error.
 pub fn say(text: impl std::fmt::Display) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match write!(out, "{text}").and_then(|()| out.flush()) {
@@ -14,37 +14,45 @@ pub fn say(text: impl std::fmt::Display) -> anyhow::Result<()> {
     }
 }
 
-/// Prints what came of an order: for programs, or in words.
+/// Prints the result of a command, as JSON if `json` is set and as `message` otherwise.
 ///
 /// # Errors
-/// As [`say`].
+/// Fails in the same cases as [`print_text`].
 pub fn tell(json: bool, value: &impl serde::Serialize, words: String) -> anyhow::Result<()> {
     if json { say_json(value) } else { say(words) }
 }
 
-/// Prints JSON for programs.
+/// Prints the value as pretty JSON.
 ///
 /// # Errors
-/// As [`say`].
+/// Fails in the same cases as [`print_text`].
 pub fn say_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
     say(serde_json::to_string_pretty(value)? + "\n")
 }
 
-/// Prints in place of what was printed before, where the output is a terminal, as much as has room there; and below it elsewhere.
+/// Clears the terminal and prints as much of the text as fits. If standard output is not a terminal, appends the whole
+/// text.
 ///
 /// # Errors
-/// As [`say`].
+/// Fails in the same cases as [`print_text`].
 pub fn again(text: impl std::fmt::Display) -> anyhow::Result<()> {
     if !io::stdout().is_terminal() {
         return say(format!("{text}\n"));
     }
     let size = rustix::termios::tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
     let size = size.map_or((usize::MAX, 80), |size| (size.ws_row.into(), size.ws_col.into()));
-    // ANSI: to the upper left, and clear from there (ECMA-48, CUP and ED).
+    // Move the cursor to the top left and erase the display (ECMA-48 CUP and ED).
     say(format!("\x1b[H\x1b[J{}", top(&text.to_string(), size)))
 }
 
-/// The lines that have room; one more is the cursor's.
+/// Formats a count with its noun, such as `1 node` or `3 nodes`. The noun must have a regular plural.
+pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
+    let count = count.to_string();
+    let plural = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{plural}")
+}
+
+/// Returns the leading lines that fit the terminal, leaving one row for the cursor.
 fn top(text: &str, (rows, columns): (usize, usize)) -> String {
     let mut taken = 1;
     let fits = |line: &&str| {

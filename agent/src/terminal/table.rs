@@ -1,8 +1,8 @@
-//! Plain tables for terminals.
+//! Formats plain-text tables and their cells for terminal output.
 
 use std::time::Duration;
 
-/// Rows under a heading, columns padded to their widest cell.
+/// A table whose columns are padded to their widest cell.
 #[derive(Debug)]
 pub struct Table {
     rows: Vec<Vec<String>>,
@@ -13,12 +13,12 @@ impl Table {
         Self { rows: vec![heading.iter().map(|cell| (*cell).to_owned()).collect()] }
     }
 
-    /// Rows that go on below a table printed before.
+    /// Creates a table without a heading, for rows that continue an earlier table.
     pub const fn headless() -> Self {
         Self { rows: Vec::new() }
     }
 
-    /// A row for each of these, which is filled column by column.
+    /// Starts a table with one row per item, which is then built column by column.
     pub fn of<T>(items: &[T]) -> Columns<'_, T> {
         Columns { items, table: Self { rows: vec![Vec::new(); 1 + items.len()] } }
     }
@@ -28,7 +28,7 @@ impl Table {
     }
 }
 
-/// A [`Table`] in the making.
+/// A builder that adds columns to a [`Table`].
 #[derive(Debug)]
 pub struct Columns<'a, T> {
     items: &'a [T],
@@ -36,7 +36,7 @@ pub struct Columns<'a, T> {
 }
 
 impl<'a, T> Columns<'a, T> {
-    /// One more on the right.
+    /// Appends a column.
     #[must_use]
     pub fn column<Cell: ToString>(mut self, heading: &str, cell: impl Fn(&'a T) -> Cell) -> Self {
         let cells = std::iter::once(heading.to_owned()).chain(self.items.iter().map(|item| cell(item).to_string()));
@@ -58,12 +58,12 @@ impl std::fmt::Display for Table {
     }
 }
 
-/// A figure, or `-` where it is unknown: never a zero that nobody measured.
+/// Formats a value, or `-` if it is unknown. An unknown value must never be shown as zero.
 pub fn known<T: std::fmt::Display>(figure: Option<T>) -> String {
     figure.map_or_else(|| "-".to_owned(), |figure| figure.to_string())
 }
 
-/// How long ago, by two machines' clocks: `4s`, `12m`, `3h`, `2d`.
+/// Formats an age coarsely, such as `4s`, `12m`, `3h` or `2d`, because it is computed from the clocks of two machines.
 pub fn age(age: Duration) -> String {
     match age.as_secs() {
         seconds @ 0..60 => format!("{seconds}s"),

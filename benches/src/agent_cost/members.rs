@@ -1,5 +1,5 @@
-//! Members of a fleet that only gossip, over real UDP, all in this process: to the agent that is measured they look like
-//! distribution nodes with readers, each with a new report every second.
+//! Simulated fleet members that only gossip, over real UDP from this process. To the measured agent they look like
+//! distribution nodes with readers, each sending a new report every second.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,21 +14,21 @@ use mtxfleet_wire::{
 };
 use tokio::task::JoinSet;
 
-/// Streams that each of them serves, with a worker each.
+/// The number of streams per member. Each stream has one worker.
 const STREAMS: usize = 20;
 
-/// What they have in common with the fleet that they join.
+/// The settings needed to join the fleet.
 #[derive(Debug, Clone)]
 pub struct Fleet {
     pub cluster: ClusterName,
     pub key: [u8; 32],
     pub seed: SocketAddr,
-    /// A server that answers whoever looks whether theirs does.
+    /// The address of a real RTSP server, which the members advertise so that probes succeed.
     pub rtsp: SocketAddr,
 }
 
 impl Fleet {
-    /// As the configuration of one of its agents says.
+    /// Reads the settings from an agent's configuration file.
     pub fn of(config: &str, seed: SocketAddr, rtsp: SocketAddr) -> Result<Self> {
         let hex = value(config, "[cluster]", "key")?;
         let mut key = [0; 32];
@@ -39,7 +39,7 @@ impl Fleet {
     }
 }
 
-/// A text in a section of a configuration, as the lab writes it.
+/// Extracts a string value from a section of a test cluster's configuration file.
 pub fn value<'a>(config: &'a str, section: &str, key: &str) -> Result<&'a str> {
     let (_, rest) = config.split_once(section).with_context(|| format!("no {section}"))?;
     let start = format!("{key} = \"");
@@ -47,7 +47,7 @@ pub fn value<'a>(config: &'a str, section: &str, key: &str) -> Result<&'a str> {
     line.and_then(|line| line.strip_suffix('"')).with_context(|| format!("no {key} in {section}"))
 }
 
-/// They gossip until what is returned is dropped.
+/// Starts `count` members, which gossip until the result is dropped.
 pub async fn start(fleet: &Fleet, count: usize) -> Result<JoinSet<()>> {
     let mut tasks = JoinSet::new();
     for number in 0..count {
@@ -72,7 +72,7 @@ pub async fn start(fleet: &Fleet, count: usize) -> Result<JoinSet<()>> {
             for turn in 0_u32.. {
                 tokio::select! {
                     _ = second.tick() => if gossip.set(OwnReport::Load(load(turn))).await.is_err() { break },
-                    heard = peers.recv() => if heard.is_none() { break },
+                    event = peers.recv() => if event.is_none() { break },
                 }
             }
         });

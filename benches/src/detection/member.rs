@@ -1,4 +1,4 @@
-//! One agent's gossip and its verdicts on the others, in a process of its own.
+//! One member of the `detection` benchmark. It runs an agent's gossip and failure detection in its own process.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -10,12 +10,12 @@ use mtxfleet_leader::{Fleet, OwnReport};
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{Bitrate, ClusterName, Liveness, LoadReport, NodeFacts, NodeId, Role, ServerHealth, UnixMillis};
 
-/// As by default.
+/// The agent's default value.
 const DEAD_AFTER: Duration = Duration::from_secs(4);
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Says `up ADDRESS`, then each change of its verdict on another: `alive`, `silent` or `dead`, the name, and microseconds
-/// since 1970. Ends with its standard input.
+/// Prints `up ADDRESS`, and then one line for each liveness change of another node: `alive`, `silent` or `dead`, the
+/// node's name, and the Unix time in microseconds. Exits when standard input closes.
 pub fn run(name: &str, lose_in_1000: u32, seeds: &[String]) -> Result<()> {
     std::thread::spawn(|| {
         let mut rest = Vec::new();
@@ -59,7 +59,7 @@ async fn live(name: &str, lose_in_1000: u32, seeds: &[String]) -> Result<()> {
         }
         for member in fleet.others() {
             let before = said.insert(member.peer.node.clone(), member.liveness);
-            // A node that was told of and not heard yet is suspected by nobody.
+            // A node known only from other members starts as suspect. That is not a real suspicion.
             if before == Some(member.liveness) || (before.is_none() && member.liveness == Liveness::Suspect) {
                 continue;
             }
@@ -101,7 +101,7 @@ fn load(suspects: Vec<NodeId>) -> LoadReport {
         disk_free: Some(1 << 40),
         capacity: Bitrate(1_000_000_000),
         redis: Some(true),
-        // New in each report, as an agent's is.
+        // Like a real agent's, each report has a new timestamp.
         sampled: Clock::wall(),
         ..LoadReport::unknown()
     }

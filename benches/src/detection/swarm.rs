@@ -1,4 +1,4 @@
-//! A swarm of processes that watch each other, and what they say of one that is crashed.
+//! Runs a swarm of processes that monitor each other, injects faults, and collects their liveness reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader};
@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use super::member::micros;
 
 const STARTED_WITHIN: Duration = Duration::from_secs(120);
-/// Between two crashes: samples are new again, and nobody is asked about any more.
+/// The pause between two crashes, which lets heartbeat samples refresh and pending probes finish.
 const SETTLE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone)]
@@ -25,23 +25,24 @@ pub enum Kind {
 pub enum Crash {
     /// SIGKILL.
     Kill,
-    /// SIGSTOP: silent, with its socket open. Killed when all have noticed.
+    /// SIGSTOP, which leaves the socket open. The process is killed once all others have noticed.
     Stop,
 }
 
-/// Verdicts on nodes that live.
+/// The numbers of false positives about live nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Wrong {
     pub suspected: usize,
     pub dead: usize,
 }
 
-/// What the others said of one that crashed: word, seconds after the crash; infinite from those that never said it.
+/// The reports about a crashed node, as (state, seconds after the crash). The time is infinite for nodes that never
+/// reported.
 #[derive(Debug, Default)]
 pub struct Outcome(Vec<(String, f64)>);
 
 impl Outcome {
-    /// In order; as many as said it.
+    /// Returns the sorted times at which nodes reported `state`.
     pub fn verdicts(&self, word: &str) -> Vec<f64> {
         let mut times: Vec<f64> = self.0.iter().filter(|(said, _)| said == word).map(|(_, at)| *at).collect();
         times.sort_by(f64::total_cmp);
@@ -62,7 +63,7 @@ pub struct Swarm {
     seeds: Vec<String>,
     said: Receiver<Said>,
     to_said: Sender<Said>,
-    /// Whom each of them takes for alive.
+    /// For each member, the members that it considers alive.
     alive: Vec<BTreeSet<String>>,
     wrong: Wrong,
     next_victim: usize,
@@ -89,7 +90,7 @@ impl Swarm {
         Ok(swarm)
     }
 
-    /// Crashes the next one in turn, waits until all others said `word` (and `dead`, of agents), and starts it again.
+    /// Crashes the next member, waits until all others have reported `state` and `dead`, and restarts it.
     pub fn crash(&mut self, how: Crash, word: &str, within: Duration) -> Result<Outcome> {
         self.rest(SETTLE);
         let victim = self.next_victim % self.children.len();
@@ -101,7 +102,7 @@ impl Swarm {
         }
         let mut outcome: BTreeMap<(String, usize), f64> = BTreeMap::new();
         let others = || (0..self.alive.len()).filter(move |other| *other != victim);
-        // Who took it for silent by mistake, just before, does not say so again.
+        // A member that wrongly suspected the victim just before the crash does not report it again.
         for other in others().filter(|other| !self.alive[*other].contains(&name(victim))) {
             eprintln!("{} suspected {} before it crashed", name(other), name(victim));
             outcome.insert(("silent".to_owned(), other), 0.0);
@@ -125,7 +126,7 @@ impl Swarm {
             }
             let seconds = said.at.saturating_sub(at) as f64 / 1e6;
             if said.word == "alive" {
-                // A word of it that was on its way for long.
+                // A delayed heartbeat from the victim cleared the suspicion.
                 outcome.remove(&("silent".to_owned(), said.by));
             } else {
                 outcome.entry((said.word, said.by)).or_insert(seconds);
@@ -139,7 +140,7 @@ impl Swarm {
         Ok(Outcome(outcome.into_iter().map(|((word, _), at)| (word, at)).collect()))
     }
 
-    /// Stops the next one in turn for a while.
+    /// Freezes the next member for `time`.
     pub fn stall(&mut self, time: Duration) -> Result<()> {
         let victim = self.next_victim % self.children.len();
         self.next_victim += 1;
@@ -149,12 +150,12 @@ impl Swarm {
         self.signal(victim, "CONT")?;
         self.until_all_see_all()?;
         self.rest(SETTLE * 2);
-        // That it was suspected is right.
+        // Suspecting a stalled member is correct, so do not count it.
         self.wrong.suspected = suspected;
         Ok(())
     }
 
-    /// Lets time pass.
+    /// Processes reports for `time` without injecting faults.
     pub fn rest(&mut self, time: Duration) {
         let end = Instant::now() + time;
         while let Ok(Some(_)) = self.hear(end, None) {}
@@ -169,12 +170,12 @@ impl Swarm {
         let end = Instant::now() + STARTED_WITHIN;
         while self.alive.iter().any(|alive| alive.len() < others) {
             let known: Vec<usize> = self.alive.iter().map(BTreeSet::len).collect();
-            ensure!(self.hear(end, None)?.is_some(), "not all see all within {STARTED_WITHIN:?}: {known:?}");
+            ensure!(self.hear(end, None)?.is_some(), "the members did not all see each other within {STARTED_WITHIN:?}: {known:?}");
         }
         Ok(())
     }
 
-    /// The next line, or `None` at `end`.
+    /// Receives the next report, or returns `None` at `end`.
     fn hear(&mut self, end: Instant, victim: Option<usize>) -> Result<Option<Said>> {
         let said = match self.said.recv_timeout(end.saturating_duration_since(Instant::now())) {
             Ok(said) => said,
@@ -189,7 +190,7 @@ impl Swarm {
         } else {
             self.alive[said.by].remove(&said.about);
             if !about_victim {
-                eprintln!("{} takes {} for {}, and it lives", name(said.by), said.about, said.word);
+                eprintln!("{} wrongly reports {} as {}", name(said.by), said.about, said.word);
                 self.wrong.suspected += usize::from(said.word == "silent");
                 self.wrong.dead += usize::from(said.word == "dead");
             }
@@ -212,11 +213,11 @@ impl Swarm {
         };
         let seeds: Vec<&String> = self.seeds.iter().enumerate().filter(|(n, _)| *n != number).map(|(_, s)| s).collect();
         command.args(seeds.iter().take(3)).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().context("a member cannot be started")?;
+        let mut child = command.spawn().context("cannot start a member")?;
         let mut lines = BufReader::new(child.stdout.take().context("piped")?).lines();
-        // memberlist says first that it sees itself.
+        // memberlist reports itself as alive before it prints its address.
         let address = loop {
-            let line = lines.next().context("a member ended at once")??;
+            let line = lines.next().context("a member exited immediately")??;
             if let Some(address) = line.strip_prefix("up ") {
                 break address.to_owned();
             }
@@ -261,7 +262,8 @@ fn name(number: usize) -> String {
     format!("n{number}")
 }
 
-/// The program of `benches/memberlist`, built in a temporary folder, or why it is not there.
+/// Builds `benches/memberlist` in a temporary directory. Returns the program's path, or the reason why it could not be
+/// built.
 pub fn memberlist() -> Result<PathBuf, String> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("memberlist");
     let folder = std::env::temp_dir().join(format!("mtxfleet-memberlist-{}", std::process::id()));
@@ -275,7 +277,7 @@ pub fn memberlist() -> Result<PathBuf, String> {
         std::fs::copy(source.join(file), folder.join(file)).map_err(|error| format!("{file}: {error}"))?;
     }
     run(Command::new("go").args(["mod", "tidy"]).current_dir(&folder))?;
-    // Other benches may run beside it.
+    // Build at low priority, because other benchmarks may be running.
     run(Command::new("nice").args(["-n", "19", "go", "build", "-o", "memberlist-bench", "."]).current_dir(&folder))?;
     Ok(folder.join("memberlist-bench"))
 }

@@ -1,10 +1,11 @@
-"""Many cameras in one program, by `mtxfleet.watch` and by what people write with PyAV and OpenCV: a thread for each camera.
+"""Compares `mtxfleet.watch` with the usual PyAV and OpenCV approach of one thread per camera.
 
-    python cameras.py [CAMERAS ...]         one line of JSON for each number of cameras and each way
+    python cameras.py [CAMERAS ...]         prints one line of JSON per camera count and method
 
-Every 200 ms a program gets the newest picture of each camera, 640 x 360 in one array. Measured are the time until all cameras are there,
-the CPU time of the program then, and how old its pictures are: each has its number in it, as black and white squares, and cameras send
-each at a known time. Cameras are a process of their own: H.264, 25 pictures a second, a keyframe every 2 s.
+Every 200 ms the program fetches the newest frame of each camera at 640 x 360, as one array. The benchmark measures
+the time until all cameras are open, the CPU time after that, and the age of the frames. Each frame shows its number
+as black and white squares and is sent at a known time. The cameras run in a separate process and send H.264 at 25 fps
+with a keyframe every 2 s.
 """
 
 from __future__ import annotations
@@ -31,14 +32,14 @@ RATE, PERIOD, GOP = 25, 250, 50
 WIDTH, HEIGHT, SQUARE, BITS = 640, 360, 40, 8
 PAYLOAD = 1200
 EVERY = 0.2
-#: Seconds of measuring, those in which all cameras should be there before, and those between, in which a program catches up.
-LASTS, PATIENCE, SETTLES = 20.0, 240.0, 2.0
+#: In seconds: the measurement time, the timeout for opening all cameras, and the settling time before measuring.
+DURATION, OPEN_TIMEOUT, SETTLE_TIME = 20.0, 240.0, 2.0
 
 Images = Any
 
 
 def video() -> list[bytes]:
-    """A texture that moves, with the number of each picture in its first row."""
+    """Encode a moving texture, with each frame's number drawn in its top row."""
     texture = np.random.default_rng(1).integers(40, 200, (HEIGHT // 8 + 1, 200), np.uint8).repeat(8, 0).repeat(8, 1)
     encoder = av.CodecContext.create("libx264", "w")
     encoder.width, encoder.height, encoder.pix_fmt = WIDTH, HEIGHT, "yuv420p"
@@ -56,7 +57,7 @@ def video() -> list[bytes]:
 
 
 def ages(images: Images, streams: list[int], start: float) -> Iterator[float]:
-    """Seconds since each was sent."""
+    """Yield the seconds since each image was sent."""
     now = time.time() - start
     for image, stream in zip(images, streams, strict=True):
         squares = image[SQUARE // 2, SQUARE // 2 : BITS * SQUARE : SQUARE, 0]
@@ -65,7 +66,7 @@ def ages(images: Images, streams: list[int], start: float) -> Iterator[float]:
 
 
 def delay(stream: int) -> float:
-    """Cameras do not send at the same time, nor do they have their keyframes together."""
+    """Return a camera's start offset, which staggers the frames and keyframes of different cameras."""
     return stream * 0.618 % 1 * GOP / RATE
 
 
@@ -127,7 +128,7 @@ def serve() -> None:
 
 
 def packets(picture: bytes) -> Iterator[tuple[bytes, bool]]:
-    """RTP payloads (RFC 6184), and whether each is the last one."""
+    """Yield the RTP payloads of a frame (RFC 6184), each with a flag that marks the last."""
     units = [unit.rstrip(b"\0") for unit in picture.replace(b"\0\0\0\1", b"\0\0\1").split(b"\0\0\1") if unit]
     for index, unit in enumerate(units):
         is_last = index + 1 == len(units)
@@ -157,12 +158,12 @@ def by_pyav(url: str, cameras: int) -> Iterator[tuple[Images, list[int]]]:
             for frame in container.decode(video=0):
                 newest[number] = frame
 
-    def look() -> tuple[Images, list[int]]:
+    def snapshot() -> tuple[Images, list[int]]:
         found = newest.copy()
         frames = [frame.to_ndarray(format="bgr24", width=WIDTH, height=HEIGHT) for frame in found.values()]
         return np.stack(frames) if frames else [], list(found)
 
-    return in_threads(read, look, cameras)
+    return in_threads(read, snapshot, cameras)
 
 
 def by_opencv(url: str, cameras: int) -> Iterator[tuple[Images, list[int]]]:
@@ -177,16 +178,16 @@ def by_opencv(url: str, cameras: int) -> Iterator[tuple[Images, list[int]]]:
             if found:
                 newest[number] = image
 
-    def look() -> tuple[Images, list[int]]:
+    def snapshot() -> tuple[Images, list[int]]:
         found = newest.copy()
         images = [cv2.resize(image, (WIDTH, HEIGHT)) for image in found.values()]
         return np.stack(images) if images else [], list(found)
 
-    return in_threads(read, look, cameras)
+    return in_threads(read, snapshot, cameras)
 
 
 def in_threads(
-    read: Callable[[int], None], look: Callable[[], tuple[Images, list[int]]], cameras: int
+    read: Callable[[int], None], snapshot: Callable[[], tuple[Images, list[int]]], cameras: int
 ) -> Iterator[tuple[Images, list[int]]]:
     for number in range(cameras):
         threading.Thread(target=read, args=(number,), daemon=True).start()
@@ -194,7 +195,7 @@ def in_threads(
     while True:
         due = max(due + EVERY, time.monotonic())
         time.sleep(max(0.0, due - time.monotonic()))
-        yield look()
+        yield snapshot()
 
 
 WAYS = {"mtxfleet": by_mtxfleet, "PyAV": by_pyav, "OpenCV": by_opencv}
@@ -209,18 +210,18 @@ def read(way: str, port: int, start: float, cameras: int) -> None:
         seen.update(streams)
         if measured:
             found += ages(images, streams, start)
-            if now - measured > LASTS:
+            if now - measured > DURATION:
                 break
-        elif len(seen) == cameras or now - begun > PATIENCE:
+        elif len(seen) == cameras or now - begun > OPEN_TIMEOUT:
             opened = opened or now
-            if now - opened > SETTLES:
+            if now - opened > SETTLE_TIME:
                 cpu, measured = time.process_time(), now
     spent = (time.process_time() - cpu) / (time.monotonic() - measured) / len(seen)
-    told = {"way": way, "cameras": cameras, "seen": len(seen), "opened_s": opened - begun, "cpu_percent": 100 * spent}
+    result = {"way": way, "cameras": cameras, "seen": len(seen), "opened_s": opened - begun, "cpu_percent": 100 * spent}
     found.sort()
-    told |= {"age_ms": 1e3 * statistics.median(found), "oldest_ms": 1e3 * found[len(found) * 99 // 100]}
-    print(json.dumps(told), flush=True)
-    # Nobody waits for the threads that read.
+    result |= {"age_ms": 1e3 * statistics.median(found), "oldest_ms": 1e3 * found[len(found) * 99 // 100]}
+    print(json.dumps(result), flush=True)
+    # Exit without waiting for the reader threads.
     os._exit(0)
 
 

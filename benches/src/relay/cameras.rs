@@ -1,5 +1,5 @@
-//! A box of cameras in this process: whatever path is asked for is H.264 of 2 Mbit/s, numbered anew on each connection.
-//! Its pictures hold noise; nothing here decodes them.
+//! An in-process RTSP server that serves 2 Mbit/s of H.264 at every path, with new numbering for each connection. The
+//! frames contain random bytes and cannot be decoded.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -8,7 +8,7 @@ use mtxfleet_leader::random::Random;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Bits that every stream has in a second, about.
+/// The approximate bitrate of every stream, in bits per second.
 pub const BITRATE: u64 = 2_000_000;
 
 const FRAMES_A_SECOND: u32 = 25;
@@ -16,7 +16,7 @@ const FRAMES_A_SECOND: u32 = 25;
 const GOP: usize = 50;
 /// A keyframe is this many times as large as another frame.
 const KEYFRAME_FACTOR: usize = 6;
-/// Payload bytes of a packet, few enough that nobody splits it.
+/// The payload size in bytes. It is small enough that no server splits the packets.
 const PAYLOAD: usize = 1400;
 const REPORT_EVERY: usize = 5 * FRAMES_A_SECOND as usize;
 
@@ -24,13 +24,13 @@ const SDP: &str = "v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=camera\r\nc=IN IP4 0.0.0
     a=rtpmap:96 H264/90000\r\na=fmtp:96 packetization-mode=1; profile-level-id=64000C; \
     sprop-parameter-sets=Z2QADKw7ULBLQgAAAwACAAADAD0I,aO48gA==\r\na=control:trackID=0\r\n";
 
-/// Serves until it is dropped.
+/// Accepts and serves connections until the future is dropped.
 pub async fn serve(listener: TcpListener) {
     // Shared by all connections for the life of the process.
     let gop: &'static [Vec<Vec<u8>>] = Box::leak(group_of_pictures().into_boxed_slice());
     while let Ok((socket, _)) = listener.accept().await {
         tokio::spawn(async move {
-            // It ends when its reader leaves.
+            // The task ends when the reader disconnects.
             let _ = connection(socket, gop).await;
         });
     }
@@ -87,7 +87,7 @@ async fn connection(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
     }
 }
 
-/// One message without a body: all that readers ask.
+/// Reads the headers of one RTSP or HTTP message. Any body stays in `buffer`.
 pub async fn read_message(socket: &mut (impl AsyncRead + Unpin), buffer: &mut Vec<u8>) -> Result<String> {
     loop {
         if let Some(end) = buffer.windows(4).position(|four| four == b"\r\n\r\n") {
@@ -100,8 +100,8 @@ pub async fn read_message(socket: &mut (impl AsyncRead + Unpin), buffer: &mut Ve
     }
 }
 
-/// Sends the group of pictures over and over, and answers what the reader asks: one whose keep-alives stay
-/// unanswered connects anew after a minute.
+/// Sends the group of pictures in a loop and answers the reader's requests. A reader whose keep-alives go unanswered
+/// would reconnect after a minute.
 async fn play(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
     let random = uuid::Uuid::new_v4().as_u128();
     let (ssrc, mut sequence, mut timestamp) = (random as u32, (random >> 32) as u16, (random >> 64) as u32);
@@ -113,7 +113,7 @@ async fn play(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
             read = socket.read(&mut heard) => match read? {
                 0 => return Ok(()),
                 read => {
-                    // Between reports of RTCP.
+                    // The requests are interleaved with RTCP reports.
                     let said = String::from_utf8_lossy(&heard[..read]);
                     for sequence in said.lines().filter(|line| line.starts_with("CSeq: ")) {
                         let answer = format!("RTSP/1.0 200 OK\r\n{sequence}\r\nSession: 1\r\n\r\n");
@@ -144,7 +144,7 @@ async fn play(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
     Ok(())
 }
 
-/// A sender report (RFC 3550, section 6.4.1), which MediaMTX waits for before it passes anything on.
+/// Appends a sender report (RFC 3550, section 6.4.1). MediaMTX waits for one before it forwards any packets.
 fn report(out: &mut Vec<u8>, ssrc: u32, timestamp: u32) {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let ntp = ((since.as_secs() + 2_208_988_800) << 32) | ((u64::from(since.subsec_nanos()) << 32) / 1_000_000_000);

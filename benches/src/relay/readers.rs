@@ -1,4 +1,4 @@
-//! Readers that cost as little as possible: they count bytes, and look at none.
+//! Minimal RTSP readers that only count the bytes they receive.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,22 +16,22 @@ use tokio::task::JoinSet;
 
 use super::cameras::{BITRATE, read_message};
 
-/// An empty receiver report of RTCP on the second channel: MediaMTX ends a session that is silent for a minute.
+/// An empty RTCP receiver report on the second channel. MediaMTX closes sessions that are idle for a minute.
 const REPORT: &[u8] = b"$\x01\x00\x08\x80\xc9\x00\x01\x00\x00\x00\x01";
 const REPORT_EVERY: Duration = Duration::from_secs(30);
 
-/// Dropping it closes their connections.
+/// A group of readers. Dropping it closes their connections.
 pub struct Readers {
-    /// Bytes so far, of each.
+    /// The bytes that each reader has received.
     counts: Vec<Arc<AtomicU64>>,
     _tasks: JoinSet<()>,
 }
 
 impl Readers {
-    /// One reader each of `cam1` to `camN` at a server; ready when all receive.
+    /// Starts one reader for each of `cam1` to `camN`, and waits until all are receiving.
     ///
     /// # Errors
-    /// When one is refused, or gets nothing in time.
+    /// Fails if a reader is refused or times out.
     pub async fn start(server: SocketAddr, streams: usize) -> Result<Self> {
         let (mut counts, mut tasks) = (Vec::new(), JoinSet::new());
         for number in 1..=streams {
@@ -44,7 +44,7 @@ impl Readers {
             counts.push(Arc::clone(&count));
             tasks.spawn(drain(socket, count));
         }
-        // They are answered before the next keyframe.
+        // The server answers PLAY before the next keyframe, so wait for data too.
         let flows = async || counts.iter().all(|count| count.load(Relaxed) > 0).then_some(()).ok_or("not yet");
         wait_for("every reader's first packet", PATIENCE, flows).await?;
         Ok(Self { counts, _tasks: tasks })
@@ -54,10 +54,10 @@ impl Readers {
         self.counts.iter().map(|count| count.load(Relaxed)).collect()
     }
 
-    /// That each got what its camera sent since `before`, or nearly so.
+    /// Checks that each reader received at least 90% of its camera's data since `before`.
     ///
     /// # Errors
-    /// When one did not: then the work was not done, and its cost says nothing.
+    /// Fails otherwise, because the measured cost would then be meaningless.
     pub fn check(&self, before: &[u64], passed: Duration) -> Result<()> {
         let wanted = BITRATE as f64 / 8.0 * passed.as_secs_f64();
         for (at, (now, before)) in self.bytes().into_iter().zip(before).enumerate() {
@@ -68,17 +68,17 @@ impl Readers {
     }
 }
 
-/// One reader, and who it says it is. Dropping it closes its connection.
+/// A single reader. Dropping it closes its connection.
 pub struct Watching {
     count: Arc<AtomicU64>,
     _task: JoinSet<()>,
 }
 
 impl Watching {
-    /// Ready when its first packet is here.
+    /// Opens the stream and waits for the first packet.
     ///
     /// # Errors
-    /// When it is refused, or cut.
+    /// Fails if the reader is refused or disconnected.
     pub async fn start(server: SocketAddr, stream: &str, door: &Door) -> Result<Self> {
         let (mut socket, mut buffer) = open(server, stream, door).await?;
         if buffer.is_empty() {
@@ -94,7 +94,7 @@ impl Watching {
     }
 }
 
-/// How a reader gets in.
+/// The TLS settings and credentials that a reader connects with.
 #[derive(Default)]
 pub struct Door {
     pub tls: Option<Tls>,
@@ -106,7 +106,7 @@ trait Connection: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
 type Socket = Box<dyn Connection>;
 
-/// Also what has come behind the last answer.
+/// Opens a stream. Returns the socket and any bytes received after the PLAY response.
 async fn open(server: SocketAddr, stream: &str, door: &Door) -> Result<(Socket, Vec<u8>)> {
     let plain = TcpStream::connect(server).await?;
     let mut socket: Socket = match &door.tls {
@@ -124,7 +124,7 @@ async fn open(server: SocketAddr, stream: &str, door: &Door) -> Result<(Socket, 
     let described = ask(&mut socket, &mut buffer, 1, "DESCRIBE", &url, &accept).await?;
     let length = header(&described, "content-length").and_then(|text| text.parse().ok()).unwrap_or(0);
     while buffer.len() < length {
-        ensure!(socket.read_buf(&mut buffer).await? > 0, "closed within its SDP");
+        ensure!(socket.read_buf(&mut buffer).await? > 0, "the connection closed in the middle of the SDP");
     }
     let sdp = String::from_utf8_lossy(&buffer.drain(..length).collect::<Vec<_>>()).into_owned();
     let control = sdp.lines().rev().find_map(|line| line.strip_prefix("a=control:")).context("no control")?;
@@ -160,7 +160,7 @@ fn header(answer: &str, name: &str) -> Option<String> {
     answer.lines().find_map(named)
 }
 
-/// A connection that ends is found by its count.
+/// Reads and counts bytes, and sends keep-alives. Callers detect a closed connection because its count stops growing.
 async fn drain(socket: Socket, count: Arc<AtomicU64>) {
     let (mut from, mut to) = tokio::io::split(socket);
     let read = async {

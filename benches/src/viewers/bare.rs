@@ -1,4 +1,4 @@
-//! The least that any balancer spends which lets no frame wait for the next: one write for each frame and viewer.
+//! Measures the lower bound for any balancer that forwards frames without delay: one write per frame and viewer.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpListener};
@@ -9,11 +9,11 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// Of 2 Mbit/s.
+/// One frame of a 2 Mbit/s stream.
 const FRAME: [u8; 10_000] = [7; 10_000];
 const INTERVAL: Duration = Duration::from_millis(40);
 
-/// Percent of a core of a thread that does nothing else, for so many viewers.
+/// Returns the CPU use, in percent of a core, of a thread that only writes frames to `viewers` sockets.
 pub async fn writes(viewers: usize, lasts: Duration) -> Result<f64> {
     let (listener, mut reading, mut sockets) =
         (TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?, JoinSet::new(), Vec::new());
@@ -38,8 +38,8 @@ pub async fn writes(viewers: usize, lasts: Duration) -> Result<f64> {
     tokio::task::spawn_blocking(writing).await?
 }
 
-/// How long it has run.
+/// Returns this thread's CPU time.
 fn of_this_thread() -> Result<Duration> {
     let figures = std::fs::read_to_string("/proc/thread-self/schedstat")?;
-    Ok(Duration::from_nanos(figures.split(' ').next().context("no figure")?.parse()?))
+    Ok(Duration::from_nanos(figures.split(' ').next().context("schedstat is empty")?.parse()?))
 }

@@ -1,13 +1,14 @@
-//! What is asked of Redis, and what it answers. `lease.lua` of the agent is the other side.
+//! The lease requests that the election sends to Redis, and their responses. `lease.lua` in the `registry` crate
+//! implements the Redis side.
 
 use std::time::Duration;
 
 use mtxfleet_wire::{LeaseHolder, NodeId, Role, RunId};
 
-/// One ask. Redis does it as one step.
+/// One lease request, which Redis executes atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseOrder {
-    /// Comes back with the answer, so that a late one gives nothing.
+    /// The request number. It is returned with the response, so that late responses can be recognized.
     pub number: u64,
     pub role: Role,
     pub node: NodeId,
@@ -18,12 +19,12 @@ pub struct LeaseOrder {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseAsk {
-    /// The lease, if it is free or void, under a number above `floor`. Where this run holds it already by a number above
-    /// `floor` (the answer to an earlier ask was lost), that stands.
+    /// Acquires the lease with an epoch above `floor`, if the lease is free or invalid. If this run already holds it
+    /// with such an epoch because an earlier response was lost, that lease is returned.
     Take { floor: u64 },
-    /// The lease for another TTL, if this run holds it by this number.
+    /// Extends the lease by one TTL, if this run holds it with this epoch.
     Renew { epoch: u64 },
-    /// Its end, if this run holds it by this number.
+    /// Releases the lease, if this run holds it with this epoch.
     Release { epoch: u64 },
 }
 
@@ -35,22 +36,22 @@ impl LeaseAsk {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseAnswer {
-    /// To `Take` and `Renew`.
+    /// A `Take` or `Renew` succeeded.
     Granted {
         epoch: u64,
-        /// To be waited out before anything is done, since Redis failed over, restarted or was emptied just before: there
-        /// may be a holder of a term that it knows nothing of. Zero to `Renew`.
+        /// How long the holder must wait before acting. After a recent failover, restart or flush, Redis may have lost
+        /// a lease that another node still relies on. This is always zero for `Renew`.
         wait: Duration,
     },
-    /// To `Take`: another one holds it, for this long at most.
+    /// A `Take` failed because another node holds the lease, which expires within `left`.
     Held { by: LeaseHolder, left: Duration },
-    /// To `Renew`: it is nobody's, another's, or from before Redis failed over.
+    /// A `Renew` failed because the lease has expired, belongs to another node, or predates a Redis failover.
     Lost,
-    /// To `Release`: this run does not hold it now.
+    /// The response to `Release`. This run no longer holds the lease.
     Released,
-    /// Granted, and then not on as many replicas as must have it: a lease that was taken is not acted on, one that was
-    /// renewed lasts no longer than before, as far as its holder may count on it.
+    /// The lease was granted but did not reach the required number of replicas. The holder must not act on a new lease,
+    /// and must not assume that a renewal extended an existing one.
     NotReplicated { epoch: u64 },
-    /// No answer in time. Whether Redis did it is not known.
+    /// Redis did not respond in time. The request may or may not have been executed.
     Unreachable(String),
 }

@@ -1,8 +1,9 @@
-//! Without Redis: one node may let its cluster grow, and nothing else is done.
+//! Chooses the one node that may grow its cluster while Redis is unreachable. No other scaling action is taken without
+//! Redis.
 //!
-//! It is the first in the order of names among those of its role that live and could do it, it hears a majority of the
-//! members last known, and none of them reaches Redis or sees a lease. Two halves of a fleet cannot both hear a majority.
-//! Should two nodes of one half take themselves for the first for a moment, both want the same absolute size.
+//! The chosen node has the lowest name among the live, eligible nodes of its role. It must reach a majority of the last
+//! known members, and none of them may reach Redis or see a lease. Both sides of a partition cannot have a majority. If
+//! two nodes on one side briefly both consider themselves chosen, they request the same absolute size.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,44 +12,47 @@ use mtxfleet_wire::{Mono, NodeId, NodeState, Role};
 
 use super::Neighbour;
 
-/// Redis must be silent for so many TTLs: until then a lease may live that nobody here knows of.
+/// Redis must be unreachable for this many TTLs. Until then, a lease that this node does not know about may still be
+/// valid.
 const SILENT_TTLS: u32 = 2;
 
-/// Members are remembered up to this number: far beyond any fleet, so that no damage makes the list grow for ever.
+/// The maximum number of members remembered. It is far above any real fleet size, and only prevents unbounded growth
+/// from corrupt data.
 const MEMBERS: usize = 10_000;
 
-/// Why growing is not for this node, though Redis is away.
+/// The reason why this node may not grow the cluster while Redis is unreachable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotGrowing {
-    #[error("this agent has not read the registry since it started, so it does not know how large the fleet is")]
+    #[error("this agent has not read the registry since it started, so it does not know the size of the fleet")]
     NeverReachedRedis,
-    #[error("it looks again, since what it knows of Redis and of the others may be old")]
+    #[error("its view of Redis and of the other nodes may be stale and is being refreshed")]
     NotKnown,
-    #[error("Redis was there {0:?} ago, and a lease from then may still live")]
+    #[error("Redis was reachable {0:?} ago, so an earlier lease may still be valid")]
     LeaseMayLive(Duration),
-    #[error("{0} still reaches Redis")]
+    #[error("{0} can still reach Redis")]
     AnotherReachesRedis(NodeId),
-    #[error("{0} comes before it, and does that if it can")]
+    #[error("{0} has priority for adding nodes")]
     NotTheFirst(NodeId),
-    #[error("it hears {alive} of {known} members, which is no majority")]
+    #[error("it can reach only {alive} of {known} members, which is not a majority")]
     NoMajority { alive: usize, known: usize },
 }
 
-/// The other nodes, as far as they matter here.
+/// Tracks whether Redis and the other nodes are reachable, for the grow-only decision.
 #[derive(Debug, Default)]
 pub(super) struct Quorum {
-    /// When Redis last answered.
+    /// When Redis last responded.
     reached: Option<Mono>,
-    /// When it first did not since then, and when last.
+    /// The times of the first and the latest failed request since Redis last responded.
     silent: Option<(Mono, Mono)>,
-    /// When gossip was last looked at.
+    /// When gossip was last sampled.
     looked: Mono,
-    /// Since when each look found a majority. One look may be wrong: old heartbeats of a node that died go round by others.
+    /// Since when every sample has found a majority. One sample is not enough, because other nodes can still relay old
+    /// heartbeats of a dead node.
     majority_since: Option<Mono>,
-    /// Members in service by the registry, when it was last read. An agent that starts where gossip is cut off knows from
-    /// it how few it hears.
+    /// The members in service when the registry was last read. An agent that starts inside a gossip partition uses this
+    /// list to see that it lacks a majority.
     registered: Option<BTreeSet<NodeId>>,
-    /// Members when Redis was last there, and those that came since; this node is not counted among them.
+    /// The members known when Redis was last reachable, plus those that have joined since. This node is not included.
     known: BTreeSet<NodeId>,
     alive: usize,
     reaches_redis: Option<NodeId>,
@@ -66,24 +70,24 @@ impl Quorum {
         self.silent = Some((since, now));
     }
 
-    /// Redis is not asked any more, so its silence says nothing.
+    /// Clears the failure history when this node stops polling Redis, because the history would become stale.
     pub(super) fn not_asked(&mut self) {
         self.silent = None;
     }
 
-    /// It does, until it has been silent for a TTL.
+    /// Whether Redis counts as reachable. It does until requests have been failing for one TTL.
     pub(super) fn redis_answers(&self, now: Mono, ttl: Duration) -> bool {
         self.silent.is_none_or(|(since, _)| now.since(since) < ttl)
     }
 
-    /// Members in service, as the registry lists them.
+    /// Records the members that the registry lists as in service.
     pub(super) fn registered(&mut self, me: &NodeId, members: impl Iterator<Item = NodeId>) {
         self.registered = Some(members.filter(|member| member != me).take(MEMBERS).collect());
     }
 
     pub(super) fn see(&mut self, now: Mono, ttl: Duration, role: Role, me: &NodeId, neighbours: &[Neighbour<'_>]) {
-        // While Redis is there the list is made anew. Without it nobody is struck off for being silent: a half that is
-        // cut off would otherwise find itself whole in the end.
+        // While Redis is reachable, the member list is rebuilt from the registry. Without Redis, unresponsive members
+        // stay in the list. Otherwise the minority side of a partition would eventually see itself as a majority.
         let looks_went_on = now.since(self.looked) <= ttl / 4;
         self.looked = now;
         if self.redis_answers(now, ttl) {
@@ -121,18 +125,20 @@ impl Quorum {
         self.majority_since = is_majority.then(|| self.majority_since.filter(|_| looks_went_on).unwrap_or(now));
     }
 
-    /// Others are in service, by the registry, and none of them is heard.
+    /// Whether the registry lists other members in service and none of them is reachable.
     pub(super) fn is_alone(&self) -> bool {
         self.alive == 0 && self.registered.as_ref().is_some_and(|members| !members.is_empty())
     }
 
-    /// Whether the registry was read since this agent started.
+    /// Whether the registry has been read since this agent started.
     pub(super) const fn knows_the_fleet(&self) -> bool {
         self.reached.is_some() && self.registered.is_some()
     }
 
+    /// Checks whether this node may grow the cluster without Redis.
+    ///
     /// # Errors
-    /// What stands against it.
+    /// Returns the first condition that is not met.
     pub(super) fn may_grow(&self, now: Mono, ttl: Duration, lease_lives: bool) -> Result<(), NotGrowing> {
         if !self.knows_the_fleet() {
             return Err(NotGrowing::NeverReachedRedis);
@@ -148,7 +154,7 @@ impl Quorum {
         let Some(majority_since) = self.majority_since else {
             return Err(NotGrowing::NoMajority { alive: self.alive + 1, known: self.known.len() + 1 });
         };
-        // Whoever was frozen looks again before it believes what it knew.
+        // A process that was paused must take fresh samples before it trusts its earlier observations.
         let asked_just_now = now.since(last) <= ttl / 2 && now.since(self.looked) <= ttl / 4;
         if !asked_just_now || now.since(majority_since) < ttl / 2 {
             return Err(NotGrowing::NotKnown);

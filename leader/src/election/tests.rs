@@ -26,7 +26,7 @@ fn tick(election: &mut Election, ms: u64) -> Vec<LeaseOrder> {
     election.tick(at(ms), NodeState::Active)
 }
 
-/// The one order of this tick.
+/// Ticks and returns the only request that results.
 fn ask(election: &mut Election, ms: u64) -> LeaseOrder {
     let mut orders = tick(election, ms);
     assert_eq!(orders.len(), 1, "{orders:?}");
@@ -43,7 +43,7 @@ fn save(election: &mut Election, ms: u64) {
     }
 }
 
-/// It asked at 0 and holds term 1.
+/// Returns an election that requested the lease at time 0 and holds term 1.
 fn leader() -> Election {
     let mut election = election();
     let order = ask(&mut election, 0);
@@ -81,7 +81,7 @@ fn a_lease_is_valid_from_before_it_was_asked_for_and_not_a_moment_longer() {
     save(&mut election, 2_500);
     let Duty::Acting { token, valid_for } = election.duty(at(2_500)) else { panic!("{election:?}") };
     assert_eq!((token.epoch, token.run), (1, ME));
-    assert_eq!(valid_for, Duration::from_millis(6_000 - 120 - 1_500), "from 1,000 on, less a margin");
+    assert_eq!(valid_for, Duration::from_millis(6_000 - 120 - 1_500), "measured from 1,000 ms, minus the margin");
     assert!(is_acting(&election, 6_879) && !is_acting(&election, 6_880));
 }
 
@@ -93,7 +93,7 @@ fn a_term_is_acted_on_only_when_it_is_on_disk_and_a_disk_that_refuses_frees_the_
     assert_eq!(election.duty(at(10)), Duty::Idle(IdleReason::Saving));
     assert!(!election.accepts(ROLE, token(1, ME)));
     let terms = election.to_save(at(10)).expect("a new term");
-    assert_eq!(election.to_save(at(11)), None, "it is being written");
+    assert_eq!(election.to_save(at(11)), None, "the write is already in progress");
     election.saved(at(20), terms, false);
     assert_eq!(ask(&mut election, 20).ask, LeaseAsk::Release { epoch: 1 });
     assert!(tick(&mut election, 4_000).is_empty());
@@ -115,7 +115,7 @@ fn a_renewal_in_time_goes_on_and_one_that_is_lost_ends_it_at_once() {
     let order = ask(&mut election, 3_000);
     election.answered(at(3_010), order.number, LeaseAnswer::Lost);
     assert!(!is_acting(&election, 3_010));
-    assert_eq!(ask(&mut election, 3_010).ask, LeaseAsk::Take { floor: 1 }, "under a new number");
+    assert_eq!(ask(&mut election, 3_010).ask, LeaseAsk::Take { floor: 1 }, "the next lease needs a new epoch");
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn a_renewal_that_fails_is_tried_again_and_an_answer_that_comes_late_gives_nothi
     let second = ask(&mut election, 2_100);
     assert_eq!(second.ask, LeaseAsk::Renew { epoch: 1 });
     election.answered(at(2_200), first.number, granted(1));
-    assert!(!is_acting(&election, 5_900), "the late answer is not for the ask under way");
+    assert!(!is_acting(&election, 5_900), "the late response does not belong to the pending request");
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn of_one_epoch_the_run_heard_first_is_obeyed_and_an_older_epoch_never() {
         assert!(!election.accepts(ROLE, refused), "{refused}");
     }
     election.hear_token(ROLE, token(6, RunId(3)));
-    assert!(!election.accepts(ROLE, token(5, OTHER)), "a later term is known, if not on disk yet");
+    assert!(!election.accepts(ROLE, token(5, OTHER)), "a later term is known, although it is not on disk yet");
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn a_follower_asks_when_the_lease_ends_and_at_once_when_its_holder_says_that_it_
     assert_eq!(election.wake(), Some(at(940)));
     let (peer, mut report) = (id("a"), knows(3, OTHER));
     election.hear(at(450), &[neighbour(&peer, &report)]);
-    assert_eq!(election.wake(), Some(at(940)), "it has not said that it holds the lease, so it cannot unsay it");
+    assert_eq!(election.wake(), Some(at(940)), "the holder never gossiped the lease, so its absence is not a release");
     report.lease = Some(by);
     election.hear(at(460), &[neighbour(&peer, &report)]);
     report.lease = None;
@@ -243,12 +243,13 @@ fn one_that_hears_nobody_leaves_the_lease_to_who_does_and_takes_one_that_nobody_
     assert_eq!((election.wake(), tick(&mut election, 430)), (Some(at(3_410)), vec![]));
     let report = knows(3, OTHER);
     election.hear(at(440), &[neighbour(&peer, &report)]);
-    assert_eq!(election.wake(), Some(at(430)), "it is heard again");
+    assert_eq!(election.wake(), Some(at(430)), "the peer is reachable again");
     election.hear(at(450), &[]);
     assert_eq!(ask(&mut election, 3_410).ask, LeaseAsk::Take { floor: 3 });
 }
 
-/// Redis answered at 0 and has been asked in vain until `ms`; `others` are heard just then.
+/// Simulates Redis responding at time 0 and failing until `ms`, while `others` stay visible in gossip. Returns the
+/// final status.
 fn without_redis(election: &mut Election, ms: u64, others: &[Neighbour<'_>]) -> Duty {
     let order = ask(election, 0);
     let by = LeaseHolder { node: id("z"), token: token(3, OTHER) };
@@ -275,7 +276,7 @@ fn without_redis_the_first_of_a_majority_lets_the_cluster_grow_and_nobody_else()
     let a = id("a");
     let before = [neighbour(&a, &silent), alone(true)];
     assert_eq!(without_redis(&mut election(), 20_000, &before), no(NotGrowing::NotTheFirst(id("a"))));
-    // It was restarted meanwhile, say, and knows nothing of the fleet: nobody is to wait for it.
+    // A node that restarted and has not read the registry cannot grow the cluster, so other nodes must not defer to it.
     let unable = TermsReport { cannot_grow: true, ..TermsReport::default() };
     let restarted = [neighbour(&a, &unable), alone(true)];
     assert!(matches!(without_redis(&mut election(), 20_000, &restarted), Duty::GrowOnly { .. }));

@@ -1,19 +1,20 @@
-//! Cron expressions of five fields, as crontab(5) of Vixie cron reads them.
+//! Parses the five-field cron expressions used by scaling schedules. The syntax follows crontab(5) of Vixie cron.
 
-/// Why an expression cannot be read.
+/// An error in a cron expression.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CronError {
     #[error(
-        "{0} fields; write five: minute, hour, day of the month, month, day of the week, as in \"30 18 * * mon-fri\""
+        "found {0} fields, but five are required: minute, hour, day of the month, month and day of the \
+         week, as in \"30 18 * * mon-fri\""
     )]
     NotFive(usize),
-    #[error("{text:?} is no {field}, which is from {low} to {high}")]
+    #[error("{text:?} is not a valid {field}; use a value from {low} to {high}")]
     NotInRange { text: String, field: &'static str, low: u8, high: u8 },
-    #[error("no year has such a day")]
+    #[error("this date never occurs")]
     Never,
 }
 
-/// What a field can be: its name, range, and words for its values.
+/// Describes one cron field: its name, its range, and any names for its values.
 struct Field {
     name: &'static str,
     low: u8,
@@ -28,11 +29,11 @@ const FIELDS: [Field; 5] = [
     Field { name: "hour", low: 0, high: 23, words: &[] },
     Field { name: "day of the month", low: 1, high: 31, words: &[] },
     Field { name: "month", low: 1, high: 12, words: &MONTHS },
-    // 7 is Sunday, too.
+    // Both 0 and 7 mean Sunday.
     Field { name: "day of the week", low: 0, high: 7, words: &WEEKDAYS },
 ];
 
-/// An expression, one bit for each value that a field allows.
+/// A parsed cron expression. Each field is a bit set of the values that it matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cron {
     minutes: u64,
@@ -40,13 +41,14 @@ pub struct Cron {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Both kinds of day are restricted: then either is enough.
+    /// Whether both the day of the month and the day of the week are restricted. In that case, a day matches if either
+    /// field matches.
     either_day: bool,
 }
 
 impl Cron {
     /// # Errors
-    /// The first field that cannot be read, or a day that never comes.
+    /// Fails on the first invalid field, or if the expression names a date that never occurs.
     pub fn read(text: &str) -> Result<Self, CronError> {
         let parts: Vec<&str> = text.split_whitespace().collect();
         let [minutes, hours, days, months, weekdays] = parts[..] else { return Err(CronError::NotFive(parts.len())) };
@@ -64,13 +66,13 @@ impl Cron {
         if comes || cron.either_day { Ok(cron) } else { Err(CronError::Never) }
     }
 
-    /// Whether it names moments on that day; weekdays count from Sunday, 0.
+    /// Whether the expression matches this day. `weekday` is 0 for Sunday.
     pub fn on_day(&self, month: u8, day: u8, weekday: u8) -> bool {
         let (by_date, by_week) = (bit(self.days, day), bit(self.weekdays, weekday));
         bit(self.months, month) && if self.either_day { by_date || by_week } else { by_date && by_week }
     }
 
-    /// Hours and minutes that it names on its days, the last first.
+    /// Returns the hours and minutes that the expression matches within a day, latest first.
     pub fn times_backwards(&self) -> impl Iterator<Item = (u8, u8)> {
         let minutes = self.minutes;
         let of_hour = move |hour| (0..60).rev().filter(move |m| bit(minutes, *m)).map(move |m| (hour, m));
@@ -83,7 +85,7 @@ fn bit(bits: u64, at: u8) -> bool {
 }
 
 impl Field {
-    /// `*`, `A`, `A-B`, each perhaps with `/STEP`, and lists of them.
+    /// Parses a comma-separated list of `*`, `A` or `A-B`, each with an optional `/STEP`.
     fn read(&self, text: &str) -> Result<u64, CronError> {
         let wrong = || CronError::NotInRange {
             text: text.chars().take(40).collect(),
@@ -149,7 +151,7 @@ mod tests {
         assert!(on("0 0 * * 7", 3, 8, 0) && on("0 0 * * SUN", 3, 8, 0) && on("0 0 * * 5-7", 3, 8, 0));
         assert!(on("0 0 1 jan,Dec *", 12, 1, 2) && !on("0 0 1 jan,dec *", 11, 1, 2));
         assert!(on("0 0 13 * fri", 3, 13, 1) && on("0 0 13 * fri", 3, 6, 5) && !on("0 0 13 * fri", 3, 7, 6));
-        assert!(!on("0 0 */2 * fri", 3, 13, 1), "a star restricts nothing, so both must agree");
+        assert!(!on("0 0 */2 * fri", 3, 13, 1), "a field that starts with a star is unrestricted, so both fields must match");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! What was decided, by which rule, and why: also when the outcome is "nothing".
+//! The result of one scaling decision, with the rule and the reasons behind it. Decisions to do nothing are explained
+//! too.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,23 +8,23 @@ use serde::{Deserialize, Serialize};
 
 use super::{Metric, Outcome, Snapshot};
 
-/// Which part of the policy had the last word.
+/// The policy rule that determined a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rule {
-    /// The least and the most nodes of the policy.
+    /// The policy's minimum or maximum number of nodes.
     Range,
-    /// What the load asks for, against what a node carries.
+    /// The load, compared with the capacity of a node.
     Load,
-    /// CPU has a rule of its own.
+    /// The CPU limit.
     Cpu,
-    /// A window has not agreed yet.
+    /// The load has not yet been high or low for a whole stabilization window.
     Window,
-    /// Figures are missing: nothing shrinks.
+    /// Metrics are missing, so the cluster does not shrink.
     Hold,
-    /// The calendar lets nothing shrink.
+    /// A schedule prevents scaling down.
     Schedule,
-    /// Nodes that launch or drain have to arrive first.
+    /// Launches or drains in progress must finish first.
     Underway,
 }
 
@@ -41,77 +42,77 @@ impl fmt::Display for Rule {
     }
 }
 
-/// One line of the answer to "why?", or to "why not?".
-// No error: `thiserror` is here for `Display`, so that the words stand beside their variant.
+/// One reason why the engine did or did not change the cluster's size.
+// This is not an error type. `thiserror` only derives `Display`, which keeps each message next to its variant.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum Reason {
-    /// The metric that asks for the most nodes.
-    #[error("{load:.0} {metric}{} ask for {nodes} node(s)", growing(*.growth_per_s))]
+    /// The metric that requires the most nodes.
+    #[error("{load:.0} {metric}{} need {nodes} node(s)", growing(*.growth_per_s))]
     LoadWants { metric: Metric, load: f64, growth_per_s: f64, nodes: u32 },
-    #[error("fewer than the least, {min}")]
+    #[error("below the minimum of {min}")]
     BelowMin { min: u32 },
-    #[error("at the least, {min}")]
+    #[error("at the minimum of {min}")]
     AtMin { min: u32 },
-    #[error("at the most, {max}, where {wanted} are wanted: raise max")]
+    #[error("at the maximum of {max}, but {wanted} are needed; raise max")]
     AtMax { max: u32, wanted: u32 },
-    /// More is wanted, and not for long enough yet.
-    #[error("more must be wanted for {} s yet", .remaining.as_secs_f64().ceil())]
+    /// The load needs more nodes, but has not done so for the whole up window.
+    #[error("waiting {} s more for the scale-up window", .remaining.as_secs_f64().ceil())]
     UpWindow { remaining: Duration },
-    /// Less is wanted, and some moment of the window wanted more, or was not seen.
+    /// The load needs fewer nodes, but the down window is not full yet or contains a higher demand.
     #[error(fmt = down_window)]
     DownWindow { remaining: Duration, highest: u32 },
-    #[error("{step} of {wanted} at once, by the step set")]
+    #[error("launching {step} of {wanted} node(s), limited by grow_step")]
     StepLimited { wanted: u32, step: u32 },
-    /// The load asks for the size there is.
-    #[error("{nodes} are wanted and there")]
+    /// The current size matches the load.
+    #[error("the current {nodes} node(s) match the load")]
     InBand { nodes: u32 },
-    #[error("{nodes} node(s) do not say their {metric}: nothing shrinks")]
+    #[error("not scaling down: {nodes} node(s) do not report their {metric}")]
     Missing { metric: Metric, nodes: u32 },
-    #[error("a node does not say its CPU: nothing shrinks")]
+    #[error("not scaling down: a node does not report its CPU usage")]
     CpuMissing,
-    #[error("CPU at {} %, above {} %: a fifth more", percent(*.cpu), percent(*.limit))]
+    #[error("CPU usage is {} %, above the limit of {} %; adding 20 % more nodes", percent(*.cpu), percent(*.limit))]
     CpuHigh { cpu: f64, limit: f64 },
-    /// The nodes that stay would be above the limit after taking the load.
-    #[error("CPU of the nodes that stay would be {} %, limit {} %", percent(*.cpu), percent(*.limit))]
+    /// The remaining nodes would exceed the CPU limit after taking over the load.
+    #[error("CPU usage of the remaining nodes would be {} %, above the limit of {} %", percent(*.cpu), percent(*.limit))]
     CpuAfterShrink { cpu: f64, limit: f64 },
     #[error("{nodes} node(s) are launching")]
     Launching { nodes: u32 },
-    /// Ill or silent for a moment only.
-    #[error("{nodes} node(s) may be back in a moment, or dead: nothing shrinks")]
+    /// Some nodes became unhealthy or stopped responding only recently.
+    #[error("not scaling down until {nodes} unhealthy node(s) recover or are declared dead")]
     Doubted { nodes: u32 },
     #[error("{nodes} node(s) are draining")]
     Draining { nodes: u32 },
-    /// Load came back: a drain is cancelled before anything is launched.
-    #[error("{nodes} drain(s) cancelled, since the load came back")]
+    /// The load rose again. Drains are cancelled before new nodes are launched.
+    #[error("{nodes} drain(s) cancelled because the load rose again")]
     DrainCancelled { nodes: u32 },
-    /// What the calendar says now.
-    #[error("by schedule {}: {min} to {max} nodes, {spare} spare", .names.join(", "))]
+    /// The limits set by the active schedules.
+    #[error("schedule {} sets {min} to {max} nodes, {spare} spare", .names.join(", "))]
     Schedules { names: Vec<String>, min: u32, max: u32, spare: f64 },
-    /// Wanted beside what the load asks for.
-    #[error("{nodes} more is kept spare")]
+    /// The spare capacity kept in addition to what the load needs.
+    #[error("keeping {nodes} spare node(s)")]
     Spare { nodes: f64 },
-    /// Less is wanted, and a schedule keeps what is there.
-    #[error("schedule {schedule} lets nothing shrink")]
+    /// The load needs fewer nodes, but a schedule prevents scaling down.
+    #[error("schedule {schedule} prevents scaling down")]
     InhibitedBy { schedule: String },
-    /// Every node that could go is protected or carries out something else.
-    #[error("no node may go: each is protected, or kept by the cloud")]
+    /// Every candidate for draining is protected or declines the drain.
+    #[error("no node can be drained: all are protected by an operator or by the cloud")]
     NoVictim,
-    /// An orchestrator of a later version says something that this one does not know. Its plan holds all the same.
+    /// A reason from a newer orchestrator that this version does not recognize. The plan is still valid.
     #[serde(other)]
-    #[error("a reason that this version does not know")]
+    #[error("a reason that this version does not recognize")]
     Unknown,
 }
 
 fn growing(per_s: f64) -> String {
-    if per_s > 0.0 { format!(", growing by {per_s:.2} a second,") } else { String::new() }
+    if per_s > 0.0 { format!(", growing by {per_s:.2} per second,") } else { String::new() }
 }
 
 fn down_window(remaining: &Duration, highest: &u32, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     if remaining.is_zero() {
-        write!(f, "within the window down, {highest} were wanted")
+        write!(f, "{highest} node(s) were needed within the scale-down window")
     } else {
-        write!(f, "the window down lasts {} s yet", remaining.as_secs())
+        write!(f, "waiting {} s more for the scale-down window", remaining.as_secs())
     }
 }
 
@@ -119,17 +120,18 @@ fn percent(share: f64) -> f64 {
     (share * 100.0).round()
 }
 
-/// A decision with all that it was made from.
+/// A scaling decision and its inputs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decision {
-    /// What was seen.
+    /// The snapshot on which the decision was based.
     pub inputs: Snapshot,
-    /// What the load asks for now, before windows and steps, within the range.
+    /// The number of nodes that the current load requires, limited to the policy's range. Windows and step limits are
+    /// not applied.
     pub wanted: u32,
     pub rule: Rule,
     pub outcome: Outcome,
-    /// The one that decided first.
+    /// The reasons for the decision. The deciding reason comes first.
     pub reasons: Vec<Reason>,
-    /// More will be launched after so long, if the load stays as it is.
+    /// The time until more nodes will be launched, if the load stays the same.
     pub agrees_in: Option<Duration>,
 }

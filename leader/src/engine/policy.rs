@@ -1,4 +1,4 @@
-//! What an operator can set of an orchestrator.
+//! The scaling policy, which holds the orchestrator settings that an operator can change, and its validation.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -7,16 +7,17 @@ use serde::{Deserialize, Serialize};
 
 use super::schedule::{Schedule, Timetable};
 
-/// Nodes' worth of capacity that can be kept free; below 0, nodes are meant to be over capacity at times.
+/// The allowed range of spare capacity, in nodes. A negative value deliberately lets nodes exceed their capacity at
+/// times.
 pub(super) const SPARE: RangeInclusive<f64> = -100.0..=10_000.0;
 
-/// What the load of a cluster is counted in.
+/// A measure of a cluster's load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Metric {
-    /// Streams that an ingestion node owns and has ready, and cameras that it pulls and that do not answer.
+    /// The ready streams that an ingestion node owns, plus its pulled cameras that are not responding.
     Cameras,
-    /// Viewers and workers, a worker with two legs counted once.
+    /// Viewers and workers. A worker with two legs counts once.
     Readers,
     /// Inbound bits per second.
     Inbound,
@@ -25,7 +26,7 @@ pub enum Metric {
 }
 
 impl Metric {
-    /// As JSON and metrics call it.
+    /// Returns the name used in JSON and in metric labels.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Cameras => "cameras",
@@ -50,57 +51,58 @@ impl std::fmt::Display for Metric {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct MetricRule {
     pub metric: Metric,
-    /// What one node carries, in the metric's unit; above 0.
+    /// The capacity of one node, in the metric's unit. It must be positive.
     pub per_node: f64,
 }
 
-/// The demand that will be there when a node launched now is ready: a straight line on.
+/// Settings for the linear forecast of the load at the time when a node launched now will be ready.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Lead {
-    /// From launch to first reader, until it is measured from the cluster's own launches.
+    /// The time from launch to first reader. It is used until the cluster has measured its own launches.
     pub assumed: Duration,
-    /// How old a figure is when it is decided on.
+    /// The age of a metric at the time of the decision.
     pub lag: Duration,
-    /// How much of the foreseen growth is provided for; 0 looks only at what is there.
+    /// The factor applied to the forecast growth. 0 disables the forecast.
     pub gain: f64,
-    /// The slope is that of the least-squares line over this time.
+    /// The period over which the least-squares slope is computed.
     pub window: Duration,
-    /// Standard errors of that line's slope which count as noise.
+    /// The number of standard errors that are subtracted from the slope as noise.
     pub noise: f64,
 }
 
-/// Policy of one role's orchestrator.
+/// The scaling policy of one role.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Policy {
-    /// Nodes in service, at least and at most.
+    /// The minimum number of nodes in service. `max` is the maximum.
     pub min: u32,
     pub max: u32,
-    /// The wanted size is the largest that any of them asks for.
+    /// The metrics to scale on. The metric that needs the most nodes determines the size.
     pub metrics: Vec<MetricRule>,
-    /// Share of the demand kept free on top of it; below 0, nodes are meant to be over capacity at times.
+    /// Extra capacity, as a fraction of the load. A negative value deliberately lets nodes exceed their capacity at
+    /// times.
     pub headroom: f64,
-    /// Share of the wanted size by which it must differ from the present one before anything is done.
+    /// The fraction by which the required size must differ from the current size before the cluster is resized.
     pub tolerance: f64,
-    /// Load must ask for more this long before nodes are launched.
+    /// How long the load must need more nodes before any are launched.
     pub up_window: Duration,
-    /// Load must ask for less all this time before a node is drained.
+    /// How long the load must need fewer nodes before one is drained.
     pub down_window: Duration,
-    /// Nodes draining at once, at most.
+    /// The maximum number of nodes that drain concurrently.
     pub shrink_step: u32,
-    /// Nodes launched by one decision, at most.
+    /// The maximum number of nodes that one decision launches.
     pub grow_step: Option<u32>,
-    /// The warm buffer: nodes' worth of capacity kept free, whatever the load; also half a node.
+    /// Spare capacity that is kept regardless of the load, in nodes. Fractions are allowed.
     pub spare: f64,
     pub lead: Lead,
-    /// Mean share of all cores in use above which the cluster grows by a fifth; `None` looks at no CPU.
+    /// The mean CPU utilization above which the cluster grows by 20 %. `None` ignores CPU usage.
     pub cpu_limit: Option<f64>,
-    /// Decide and record, and make no plan.
+    /// Whether decisions are only recorded, without publishing a plan.
     pub dry_run: bool,
-    /// What the calendar changes.
+    /// Schedules that override the limits at certain times.
     pub schedules: Vec<Schedule>,
 }
 
-/// What is wrong with a policy: the key, and what to write instead.
+/// An invalid policy setting. `problem` says what is wrong with `key` and how to fix it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {problem}")]
 pub struct PolicyError {
@@ -109,22 +111,22 @@ pub struct PolicyError {
 }
 
 impl Policy {
-    /// All that is wrong with it at once; empty when it can be used.
+    /// Returns all validation errors. The policy is usable if there are none.
     pub fn errors(&self) -> Vec<PolicyError> {
         let mut errors = Vec::new();
         let mut refuse = |key, problem: String| errors.push(PolicyError { key, problem });
         if self.min == 0 {
-            refuse("min", "a cluster of no nodes serves nobody; write 1 or more".to_owned());
+            refuse("min", "must be at least 1".to_owned());
         }
         if self.min > self.max {
-            refuse("min", format!("{} is above max, {}; lower it, or raise max", self.min, self.max));
+            refuse("min", format!("{} is greater than max ({}); lower min or raise max", self.min, self.max));
         }
         if self.metrics.is_empty() {
-            refuse("metrics", "none is named, so the load could not be seen".to_owned());
+            refuse("metrics", "at least one metric is required to measure the load".to_owned());
         }
         for rule in &self.metrics {
             if !(rule.per_node.is_finite() && rule.per_node > 0.0) {
-                refuse("per_node", format!("a node must carry more than 0 {}, not {}", rule.metric, rule.per_node));
+                refuse("per_node", format!("the capacity for {} must be greater than 0, but is {}", rule.metric, rule.per_node));
             }
         }
         for (key, value, range) in [
@@ -136,14 +138,14 @@ impl Policy {
             ("cpu_limit", self.cpu_limit.unwrap_or(1.0), 0.05..=1.0),
         ] {
             if !range.contains(&value) {
-                refuse(key, format!("{value} is not from {} to {}", range.start(), range.end()));
+                refuse(key, format!("{value} is out of range; use a value from {} to {}", range.start(), range.end()));
             }
         }
         if self.shrink_step == 0 {
-            refuse("shrink_step", "0 would never shrink; write 1 or more".to_owned());
+            refuse("shrink_step", "must be at least 1, or the cluster could never shrink".to_owned());
         }
         if self.grow_step == Some(0) {
-            refuse("grow_step", "0 would never grow; write 1 or more".to_owned());
+            refuse("grow_step", "must be at least 1, or the cluster could never grow".to_owned());
         }
         let day = Duration::from_secs(86_400);
         for (key, value) in [
@@ -154,7 +156,7 @@ impl Policy {
             ("slope_window", self.lead.window),
         ] {
             if value > day {
-                refuse(key, "is longer than a day".to_owned());
+                refuse(key, "must not be longer than one day".to_owned());
             }
         }
         errors.extend(Timetable::new(self).err().into_iter().flatten());

@@ -1,6 +1,6 @@
-//! Rules of the calendar: what holds for a while from each moment that a cron expression names.
+//! Schedules, which override a policy's limits for a fixed duration each time a cron expression matches.
 //!
-//! Pure: the wall time is an argument, and the time zones are compiled in.
+//! The module does no I/O. The caller passes in the wall-clock time, and the time zone database is compiled in.
 
 use std::time::Duration;
 
@@ -12,49 +12,49 @@ use mtxfleet_wire::UnixMillis;
 use super::cron::Cron;
 use super::{Policy, PolicyError};
 
-/// The longest that one occasion may last.
+/// The maximum duration of one occurrence of a schedule.
 const LONGEST: Duration = Duration::from_secs(31 * 86_400);
 
-/// As an operator writes it.
+/// A schedule as written in the configuration.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Schedule {
-    /// Named in decisions.
+    /// The name shown in scaling decisions.
     pub name: String,
-    /// When it begins: minute, hour, day of the month, month, day of the week.
+    /// The start times, as a cron expression: minute, hour, day of the month, month and day of the week.
     pub cron: String,
-    /// Of the IANA database, for example `Europe/Berlin`.
+    /// An IANA time zone name, such as `Europe/Berlin`.
     pub time_zone: String,
-    /// How long it holds from each beginning.
+    /// How long the schedule stays active after each start.
     pub lasts: Duration,
-    /// In place of the policy's while it holds; of several schedules, the most nodes.
+    /// Overrides the policy's `min`. If several schedules are active, the largest value applies.
     pub min: Option<u32>,
-    /// In place of the policy's while it holds; of several schedules, the most nodes.
+    /// Overrides the policy's `max`. If several schedules are active, the largest value applies.
     pub max: Option<u32>,
-    /// In place of the policy's while it holds; of several schedules, the most.
+    /// Overrides the policy's `spare`. If several schedules are active, the largest value applies.
     pub spare: Option<f64>,
-    /// Nothing shrinks while it holds.
+    /// Whether scaling down is blocked while the schedule is active.
     pub inhibit_scale_down: bool,
 }
 
-/// What of the policy holds at one moment.
+/// A policy's limits at one moment, after applying the active schedules.
 #[derive(Debug, Clone, PartialEq)]
 pub struct InForce {
     pub min: u32,
     pub max: u32,
     pub spare: f64,
-    /// The first schedule that lets nothing shrink.
+    /// The name of the first active schedule that blocks scaling down.
     pub inhibited_by: Option<String>,
-    /// Names of the schedules that hold now.
+    /// The names of the active schedules.
     pub schedules: Vec<String>,
 }
 
-/// The schedules of a policy, read.
+/// A policy's schedules, with their parsed cron expressions and time zones.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Timetable(Vec<(Schedule, Cron, TimeZone)>);
 
 impl Timetable {
     /// # Errors
-    /// All that is wrong with the schedules.
+    /// Returns every validation error in the schedules.
     pub(crate) fn new(policy: &Policy) -> Result<Self, Vec<PolicyError>> {
         let (mut read, mut errors) = (Vec::new(), Vec::new());
         for schedule in &policy.schedules {
@@ -64,24 +64,24 @@ impl Timetable {
             let cron = Cron::read(&schedule.cron).map_err(|error| refuse(format!("cron: {error}")));
             let zone = TimeZoneDatabase::bundled().get(&schedule.time_zone).map_err(|_| {
                 let given = &schedule.time_zone;
-                refuse(format!("time_zone: {given:?} is not known; write for example \"Europe/Berlin\" or \"UTC\""));
+                refuse(format!("time_zone: {given:?} is unknown; use an IANA name such as \"Europe/Berlin\" or \"UTC\""));
             });
             if schedule.lasts < Duration::from_secs(60) || schedule.lasts > LONGEST {
-                refuse("lasts: write a time from 1m to 31d".to_owned());
+                refuse("lasts: must be between 1m and 31d".to_owned());
             }
             let (min, max) = (schedule.min.unwrap_or(policy.min), schedule.max.unwrap_or(policy.max));
             if min == 0 || min > max {
-                refuse(format!("from {min} to {max} nodes is no range; min is 1 or more, and max no less"));
+                refuse(format!("the range from {min} to {max} nodes is invalid; min must be at least 1 and no greater than max"));
             }
             if schedule.spare.is_some_and(|spare| !super::policy::SPARE.contains(&spare)) {
-                refuse("spare: write a number of nodes, from -100 to 10000".to_owned());
+                refuse("spare: must be a number of nodes from -100 to 10000".to_owned());
             }
             if schedule.min.is_none()
                 && schedule.max.is_none()
                 && schedule.spare.is_none()
                 && !schedule.inhibit_scale_down
             {
-                refuse("changes nothing; give it min, max, spare or inhibit_scale_down".to_owned());
+                refuse("the schedule changes nothing; set min, max, spare or inhibit_scale_down".to_owned());
             }
             if let (Ok(cron), Ok(zone)) = (cron, zone) {
                 read.push((schedule.clone(), cron, zone));
@@ -90,7 +90,7 @@ impl Timetable {
         if errors.is_empty() { Ok(Self(read)) } else { Err(errors) }
     }
 
-    /// The policy's own range and buffer, changed by what the calendar says at `wall`.
+    /// Returns the policy's limits, overridden by the schedules that are active at `wall`.
     pub(crate) fn in_force(&self, policy: &Policy, wall: UnixMillis) -> InForce {
         let holding: Vec<&Schedule> = self
             .0
@@ -101,7 +101,7 @@ impl Timetable {
         let min = holding.iter().filter_map(|rule| rule.min).max().unwrap_or(policy.min);
         InForce {
             min,
-            // A larger least of one schedule wins over the most of another.
+            // One schedule's minimum takes precedence over another schedule's lower maximum.
             max: holding.iter().filter_map(|rule| rule.max).max().unwrap_or(policy.max).max(min),
             spare: holding.iter().filter_map(|rule| rule.spare).reduce(f64::max).unwrap_or(policy.spare),
             inhibited_by: holding.iter().find(|rule| rule.inhibit_scale_down).map(|rule| rule.name.clone()),
@@ -110,10 +110,10 @@ impl Timetable {
     }
 }
 
-/// Whether the last beginning before `wall` was less than `lasts` ago.
+/// Whether the schedule's latest start before `wall` was less than `lasts` ago.
 ///
-/// A beginning in the hour that a change of the clocks skips comes as much later; one in the hour that comes twice is the
-/// first of both.
+/// If a daylight saving change skips the start time, the start is delayed by the length of the gap. If the start time
+/// occurs twice, only the first occurrence counts.
 fn holds(cron: &Cron, zone: &TimeZone, lasts: Duration, wall: UnixMillis) -> bool {
     let Some(now) = i64::try_from(wall.0).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()) else {
         return false;
@@ -124,7 +124,7 @@ fn holds(cron: &Cron, zone: &TimeZone, lasts: Duration, wall: UnixMillis) -> boo
     last.is_some_and(|last| now.duration_since(last).unsigned_abs() < lasts)
 }
 
-/// The last beginning of a day that is not after `now`.
+/// Returns the latest start on `date` that is not after `now`.
 fn last_beginning(cron: &Cron, zone: &TimeZone, date: Date, now: Timestamp) -> Option<Timestamp> {
     let weekday = date.weekday().to_sunday_zero_offset();
     if !cron.on_day(date.month().unsigned_abs(), date.day().unsigned_abs(), weekday.unsigned_abs()) {
@@ -161,7 +161,7 @@ mod tests {
 
     fn in_force(schedules: &[Schedule], moment: &str) -> InForce {
         let policy = Policy { schedules: schedules.to_vec(), ..distribution_orchestrator::policy() };
-        Timetable::new(&policy).expect("good").in_force(&policy, at(moment))
+        Timetable::new(&policy).expect("valid schedules").in_force(&policy, at(moment))
     }
 
     #[test]
@@ -215,7 +215,7 @@ mod tests {
         // 2026-10-25: 02:30 comes at 00:30 and at 01:30 UTC; the first counts.
         assert_eq!(in_force(&spring, "2026-10-25T00:35:00Z").min, 8);
         assert_eq!(in_force(&spring, "2026-10-25T01:35:00Z").min, 2);
-        // Days that are far apart, and last long.
+        // A schedule that starts rarely and lasts for many days.
         let monthly = [night("0 0 1 * *", 20 * 24 * 60)];
         assert_eq!(in_force(&monthly, "2026-01-20T12:00:00Z").min, 8);
         assert_eq!(in_force(&monthly, "2026-01-25T12:00:00Z").min, 2);

@@ -1,4 +1,4 @@
-//! What the engine decides on: a cluster counted at one moment.
+//! The input of the scaling engine: the node counts and the total load of one cluster at one moment.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,92 +7,96 @@ use mtxfleet_wire::{NodeId, UnixMillis};
 
 use super::policy::{Metric, MetricRule};
 
-/// What a node can be counted as.
+/// How the scaling engine classifies a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
     Serving,
-    /// Launched or put back, and not ready yet.
+    /// The node has been launched or returned to service, but is not ready yet.
     Launching,
-    /// Serves what it still has; `cancellable` until its cleanup begins.
+    /// The node is draining and serves only its existing connections. The drain is `cancellable` until cleanup begins.
     Draining {
         cancellable: bool,
     },
-    /// Suspected, or its MediaMTX does not answer as it should: carries no load, and is never "the least loaded".
+    /// The node is suspected, or its MediaMTX is not responding correctly. It provides no capacity and must never be
+    /// chosen as the least loaded node.
     Unhealthy,
 }
 
-/// One node of the cluster.
+/// One node, as the scaling engine sees it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeView {
     pub node: NodeId,
     pub condition: Condition,
-    /// Not heard of just now: its figures are of before.
+    /// Whether the node is not responding to gossip, so that its metrics are stale.
     pub silent: bool,
-    /// What it says that it carries. What is not there is unknown, never zero.
+    /// The load that the node reports. A missing metric is unknown, not zero.
     pub loads: BTreeMap<Metric, f64>,
-    /// Share of all cores in use, 0.0 to 1.0.
+    /// The CPU utilization across all cores, from 0.0 to 1.0.
     pub cpu: Option<f64>,
-    /// Availability zone or rack, empty when unknown.
+    /// The availability zone or rack, or an empty string if it is unknown.
     pub zone: String,
-    /// Of the image it runs; older ones are drained first.
+    /// The software version that the node runs. Nodes with older versions are drained first.
     pub version: String,
-    /// An operator, or the cloud, wants it kept.
+    /// Whether an operator or the cloud protects the node from being drained.
     pub protected: bool,
-    /// Holds a lease now.
+    /// Whether the node currently holds an orchestrator lease.
     pub orchestrating: bool,
-    /// An operator ordered another machine in its place, and keeps this one not.
+    /// Whether an operator has requested that the machine be replaced and has not protected it.
     pub outdated: bool,
 }
 
 impl NodeView {
-    /// A figure that is no number is as good as none.
+    /// Returns the node's value for `metric`. Negative and non-finite values count as missing.
     fn load(&self, metric: Metric) -> Option<f64> {
         self.loads.get(&metric).copied().filter(|figure| figure.is_finite() && *figure >= 0.0)
     }
 
-    /// Readers or cameras that a drain would have to move.
+    /// Returns the number of readers or cameras that a drain would have to move.
     pub fn to_move(&self) -> Option<u32> {
         [Metric::Readers, Metric::Cameras].into_iter().find_map(|metric| self.load(metric)).map(|figure| figure as u32)
     }
 }
 
-/// One metric over the whole cluster.
+/// One metric, summed over the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Load {
-    /// The sum of what is known. With nodes missing it is a lower bound: enough to grow on, never to shrink on.
+    /// The sum of the reported values. If nodes are missing, it is a lower bound that can justify growing but never
+    /// shrinking.
     pub known: f64,
-    /// Nodes that carry load and did not say how much.
+    /// The number of nodes that may have load but did not report it.
     pub missing: u32,
-    /// Of `known`, what silent nodes said last. Their readers may read elsewhere by now, and count there too: nothing
-    /// grows for it, and nothing shrinks before it is known.
+    /// The part of `known` that unresponsive nodes last reported. Their readers may already be counted on other nodes,
+    /// so this load does not cause growth. It does prevent shrinking.
     pub doubtful: f64,
-    /// Of `known`, what draining nodes carry.
+    /// The part of `known` that is on draining nodes.
     pub draining: f64,
 }
 
-/// A cluster counted. Draining and launching nodes are apart from those that serve.
+/// The node counts and load of one cluster. Draining and launching nodes are counted separately from serving nodes.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Snapshot {
     pub serving: u32,
     pub launching: u32,
     pub draining: u32,
-    /// Of those draining, how many can still be put back into service.
+    /// The number of draining nodes that can still be returned to service.
     pub cancellable: u32,
     pub unhealthy: u32,
-    /// Of those unhealthy, how many have been so for a moment only: they hold their places, and carry what nobody knows.
+    /// The number of nodes that became unhealthy only recently. They still count towards the size, and their load is
+    /// unknown.
     pub doubted: u32,
-    /// By each metric of the policy, draining nodes' load included: it has to go somewhere.
+    /// The total load for each metric of the policy. It includes the load of draining nodes, because other nodes must
+    /// take it over.
     pub loads: BTreeMap<Metric, Load>,
-    /// Mean over the serving nodes; `None` when one of them did not say.
+    /// The mean CPU utilization of the serving nodes, or `None` if any of them did not report it.
     pub cpu: Option<f64>,
-    /// From launch to first reader, as last measured.
+    /// The most recently measured time from launch to first reader.
     pub lead: Option<Duration>,
-    /// For schedules alone: nothing else is decided by the time of day.
+    /// The wall-clock time, which is used only to evaluate schedules.
     pub wall: UnixMillis,
 }
 
 impl Snapshot {
-    /// Counts `nodes` by these metrics, in no time yet.
+    /// Counts `nodes` and sums the given metrics. The caller sets `wall`, `lead` and `recently_unhealthy`.
     pub fn of(nodes: &[NodeView], metrics: &[MetricRule]) -> Self {
         let loads = metrics.iter().map(|rule| (rule.metric, Load::default())).collect();
         let mut counted = Self { loads, ..Self::default() };
@@ -120,7 +124,7 @@ impl Snapshot {
                             _ => {}
                         }
                     }
-                    // A node that is not ready carries nothing, unless it says so.
+                    // A launching node that reports no load has none.
                     None if node.condition == Condition::Launching => {}
                     None => load.missing += 1,
                 }
@@ -130,7 +134,7 @@ impl Snapshot {
         counted
     }
 
-    /// Nodes that serve, soon will, or may again in a moment.
+    /// Returns the number of nodes that are serving, launching, or expected to recover shortly.
     pub fn size(&self) -> u32 {
         self.serving + self.launching + self.doubted
     }

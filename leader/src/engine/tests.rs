@@ -1,4 +1,4 @@
-//! What must hold of any decision and any plan, and golden scripts of the policy.
+//! Golden scripts and property tests for the scaling engine and the plans that it produces.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -12,7 +12,7 @@ use crate::{Manner, Orchestrator, Steered, distribution_orchestrator, ingestion_
 
 const PACE: Duration = Duration::from_secs(5);
 
-/// By readers alone, without foresight, so that the numbers of a script can be done in the head.
+/// Returns a policy that scales on readers only and has no forecast, so that expected sizes are easy to compute.
 fn plain() -> Policy {
     let mut policy = distribution_orchestrator::policy();
     policy.metrics.retain(|rule| rule.metric == Metric::Readers);
@@ -33,7 +33,7 @@ fn seen(serving: u32, readers: f64) -> Snapshot {
     }
 }
 
-/// Shows `snapshot` for `times` looks, and gives what was decided at the last.
+/// Passes `snapshot` to the engine `times` times and returns the last decision.
 fn look(engine: &mut Engine, from: &mut u32, times: u32, snapshot: &Snapshot) -> Decision {
     let mut decide = || {
         *from += 1;
@@ -46,7 +46,7 @@ fn look(engine: &mut Engine, from: &mut u32, times: u32, snapshot: &Snapshot) ->
     last
 }
 
-/// As the scripts have it.
+/// Formats a decision for the golden scripts.
 impl fmt::Display for Decision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.outcome {
@@ -61,7 +61,7 @@ impl fmt::Display for Decision {
     }
 }
 
-/// Lines of `LOOKS SNAPSHOT`, each answered by the decision of its last look.
+/// Runs steps of (repetitions, snapshot) and returns one line per step with its last decision.
 fn script(policy: Policy, steps: &[(u32, Snapshot)]) -> String {
     let mut engine = Engine::new(policy).expect("good");
     let (mut at, mut out) = (0, String::from("\n"));
@@ -94,14 +94,14 @@ fn golden_growth_waits_for_its_short_window_and_shrinking_for_its_long_one() {
         ],
     );
     let golden = "
-   5 s  nothing: 3 are wanted and there; 250 readers ask for 3 node(s)
-  10 s  nothing: more must be wanted for 5 s yet; 450 readers ask for 5 node(s)
-  20 s  grow: 2 launched, 0 drain(s) cancelled: 450 readers ask for 5 node(s)
-  25 s  nothing: 5 are wanted and there; 450 readers ask for 5 node(s)
-  30 s  nothing: the window down lasts 35 s yet; 250 readers ask for 3 node(s)
-  95 s  shrink: 1 drained: 250 readers ask for 3 node(s)
- 100 s  nothing: 1 node(s) are draining; 250 readers ask for 3 node(s)
- 115 s  grow: 1 launched, 1 drain(s) cancelled: 1 drain(s) cancelled, since the load came back; 520 readers ask for 6 node(s)
+   5 s  nothing: the current 3 node(s) match the load; 250 readers need 3 node(s)
+  10 s  nothing: waiting 5 s more for the scale-up window; 450 readers need 5 node(s)
+  20 s  grow: 2 launched, 0 drain(s) cancelled: 450 readers need 5 node(s)
+  25 s  nothing: the current 5 node(s) match the load; 450 readers need 5 node(s)
+  30 s  nothing: waiting 35 s more for the scale-down window; 250 readers need 3 node(s)
+  95 s  shrink: 1 drained: 250 readers need 3 node(s)
+ 100 s  nothing: 1 node(s) are draining; 250 readers need 3 node(s)
+ 115 s  grow: 1 launched, 1 drain(s) cancelled: 1 drain(s) cancelled because the load rose again; 520 readers need 6 node(s)
 ";
     assert_eq!(text, golden);
 }
@@ -117,10 +117,10 @@ fn golden_what_is_missing_holds_and_is_never_zero() {
         &[(20, silent(4, 0.0, 4)), (20, silent(4, 100.0, 1)), (4, silent(4, 450.0, 1)), (13, seen(4, 150.0))],
     );
     let golden = "
- 100 s  nothing: 4 node(s) do not say their readers: nothing shrinks; 0 readers ask for 0 node(s)
- 200 s  nothing: 1 node(s) do not say their readers: nothing shrinks; 100 readers ask for 1 node(s)
- 220 s  grow: 1 launched, 0 drain(s) cancelled: 450 readers ask for 5 node(s)
- 285 s  shrink: 1 drained: 150 readers ask for 2 node(s)
+ 100 s  nothing: not scaling down: 4 node(s) do not report their readers; 0 readers need 0 node(s)
+ 200 s  nothing: not scaling down: 1 node(s) do not report their readers; 100 readers need 1 node(s)
+ 220 s  grow: 1 launched, 0 drain(s) cancelled: 450 readers need 5 node(s)
+ 285 s  shrink: 1 drained: 150 readers need 2 node(s)
 ";
     assert_eq!(text, golden);
 }
@@ -139,9 +139,9 @@ fn one_look_that_fails_does_not_begin_the_window_anew() {
     };
     let text = script(plain(), &[(6, seen(4, 150.0)), (1, blink), (7, seen(4, 150.0))]);
     let golden = "
-  30 s  nothing: the window down lasts 35 s yet; 150 readers ask for 2 node(s)
-  35 s  nothing: 1 node(s) do not say their readers: nothing shrinks; 100 readers ask for 1 node(s)
-  70 s  shrink: 1 drained: 150 readers ask for 2 node(s)
+  30 s  nothing: waiting 35 s more for the scale-down window; 150 readers need 2 node(s)
+  35 s  nothing: not scaling down: 1 node(s) do not report their readers; 100 readers need 1 node(s)
+  70 s  shrink: 1 drained: 150 readers need 2 node(s)
 ";
     assert_eq!(text, golden);
 }
@@ -164,12 +164,12 @@ fn golden_cpu_grows_by_a_fifth_and_never_speaks_for_fewer() {
         ],
     );
     let golden = "
-  10 s  nothing: 10 are wanted and there; 1000 readers ask for 10 node(s)
-  15 s  grow: 2 launched, 0 drain(s) cancelled: CPU at 90 %, above 80 %: a fifth more; 1000 readers ask for 10 node(s)
-  30 s  nothing: the window down lasts 35 s yet; 1000 readers ask for 10 node(s)
-  95 s  nothing: CPU of the nodes that stay would be 89 %, limit 80 %; 850 readers ask for 9 node(s)
- 160 s  nothing: a node does not say its CPU: nothing shrinks; 850 readers ask for 9 node(s)
- 225 s  shrink: 1 drained: 850 readers ask for 9 node(s)
+  10 s  nothing: the current 10 node(s) match the load; 1000 readers need 10 node(s)
+  15 s  grow: 2 launched, 0 drain(s) cancelled: CPU usage is 90 %, above the limit of 80 %; adding 20 % more nodes; 1000 readers need 10 node(s)
+  30 s  nothing: waiting 35 s more for the scale-down window; 1000 readers need 10 node(s)
+  95 s  nothing: CPU usage of the remaining nodes would be 89 %, above the limit of 80 %; 850 readers need 9 node(s)
+ 160 s  nothing: not scaling down: a node does not report its CPU usage; 850 readers need 9 node(s)
+ 225 s  shrink: 1 drained: 850 readers need 9 node(s)
 ";
     assert_eq!(text, golden);
 }
@@ -179,7 +179,7 @@ fn golden_a_schedule_keeps_what_is_there_and_raises_the_least_before_any_load() 
     let hour = |hours: u64| UnixMillis(hours * 3_600_000);
     let match_day = Schedule {
         name: "match day".into(),
-        // The first of January 1970 was a Thursday.
+        // 1 January 1970 was a Thursday.
         cron: "0 18 * * thu".into(),
         time_zone: "UTC".into(),
         lasts: Duration::from_secs(4 * 3_600),
@@ -200,11 +200,11 @@ fn golden_a_schedule_keeps_what_is_there_and_raises_the_least_before_any_load() 
         ],
     );
     let golden = "
-  65 s  nothing: 3 are wanted and there; 250 readers ask for 3 node(s)
-  70 s  grow: 3 launched, 0 drain(s) cancelled: fewer than the least, 6; 250 readers ask for 3 node(s); by schedule match day: 6 to 20 nodes, 2 spare
-  85 s  grow: 1 launched, 0 drain(s) cancelled: 450 readers, growing by 0.85 a second, ask for 5 node(s); by schedule match day: 6 to 20 nodes, 2 spare
- 150 s  nothing: schedule match day lets nothing shrink; 450 readers, growing by 1.60 a second, ask for 5 node(s); by schedule match day: 6 to 20 nodes, 2 spare
- 155 s  shrink: 1 drained: 450 readers, growing by 1.46 a second, ask for 5 node(s)
+  65 s  nothing: the current 3 node(s) match the load; 250 readers need 3 node(s)
+  70 s  grow: 3 launched, 0 drain(s) cancelled: below the minimum of 6; 250 readers need 3 node(s); schedule match day sets 6 to 20 nodes, 2 spare
+  85 s  grow: 1 launched, 0 drain(s) cancelled: 450 readers, growing by 0.85 per second, need 5 node(s); schedule match day sets 6 to 20 nodes, 2 spare
+ 150 s  nothing: schedule match day prevents scaling down; 450 readers, growing by 1.60 per second, need 5 node(s); schedule match day sets 6 to 20 nodes, 2 spare
+ 155 s  shrink: 1 drained: 450 readers, growing by 1.46 per second, need 5 node(s)
 ";
     assert_eq!(text, golden);
 }
@@ -216,14 +216,15 @@ fn growth_that_will_come_within_the_lead_is_provided_for() {
     let mut engine = Engine::new(policy).expect("good");
     let mut decision = None;
     for at in 0..30_u32 {
-        // 1 reader a second, 92 s ahead: 92 more than there are.
+        // The load grows by 1 reader per second, so the forecast 92 s ahead adds 92 readers.
         decision = Some(engine.decide(Mono(PACE * at), &seen(3, 50.0 + f64::from(at) * 5.0)));
     }
     let decision = decision.expect("some");
     assert_eq!(decision.wanted, 3, "195 readers now, 287 when a node would be ready: {decision}");
 }
 
-/// As an orchestrator looks: twice a second, for so many seconds of the readers that `readers` gives for each.
+/// Runs the engine twice a second, as an orchestrator does, for `count` seconds. `readers` maps the elapsed seconds to
+/// the load.
 fn seconds(engine: &mut Engine, from: u32, count: u32, readers: impl Fn(f64) -> f64) -> Vec<Decision> {
     let half = Duration::from_millis(500);
     (0..count * 2)
@@ -237,9 +238,9 @@ fn readers_who_are_cut_and_come_back_are_no_growth() {
     policy.metrics.retain(|rule| rule.metric == Metric::Readers);
     policy.cpu_limit = None;
     let mut engine = Engine::new(policy).expect("good");
-    assert!(engine.policy().lead.gain > 0.0, "it looks ahead");
+    assert!(engine.policy().lead.gain > 0.0, "the forecast is enabled");
     seconds(&mut engine, 0, 60, |_| 400.0);
-    // Half of them, back within 20 s.
+    // Half of the readers disconnect and return within 20 s.
     let back = |after: f64| 200.0 + 200.0 * ((after - 8.0) / 12.0).clamp(0.0, 1.0);
     let decisions = seconds(&mut engine, 60, 90, back);
     let most = decisions.iter().max_by_key(|decision| decision.wanted).expect("some");
@@ -260,7 +261,7 @@ fn workers_who_read_at_two_nodes_for_a_moment_are_no_growth_and_a_ramp_is() {
     let twice = wanted(300.0, |after| if (9.0..12.0).contains(&after) { 350.0 } else { 300.0 });
     assert_eq!(twice, wanted(350.0, |_| 350.0));
     let ramp = wanted(300.0, |after| 300.0 + 2.0 * after);
-    assert!(ramp > wanted(420.0, |_| 420.0), "what comes within the lead counts");
+    assert!(ramp > wanted(420.0, |_| 420.0), "growth within the lead time counts");
 }
 
 #[test]
@@ -269,7 +270,8 @@ fn players_who_move_from_a_draining_node_bring_it_not_back_and_newcomers_do() {
         let mut engine = Engine::new(Policy { up_window: Duration::from_secs(2), ..plain() }).expect("good");
         seconds(&mut engine, 0, 60, |_| 300.0);
         let decide = |after: u32| {
-            // From the fifth second on ten a second move from the drained node, where each plays for thirty seconds more.
+            // After 5 s, ten players per second move off the draining node. Each keeps its old session for another 30
+            // s.
             let (came, left) = ((10 * after.saturating_sub(5)).min(80), (10 * after.saturating_sub(35)).min(80));
             let (drains, serve) = (80.0 - f64::from(left), 220.0 + f64::from(came) + newcomers * f64::from(after));
             let load = Load { known: serve + drains, draining: drains, ..Load::default() };
@@ -300,10 +302,10 @@ fn what_a_silent_node_said_last_lets_nothing_grow_and_nothing_shrink() {
         let loads = [(Metric::Readers, Load { known, doubtful: 100.0, ..Load::default() })].into();
         Snapshot { doubted: 1, loads, ..seen(serving, 0.0) }
     };
-    // Its 100 readers read at the others by now.
+    // The unresponsive node's 100 readers have reconnected to other nodes.
     let crash = look(&mut engine, &mut at, 4, &doubt(3, 500.0));
     assert_eq!((crash.wanted, crash.outcome), (4, Outcome::Nothing), "{crash}");
-    // Or they do not, and are where they were.
+    // The readers are still on the unresponsive node.
     let silent = look(&mut engine, &mut at, 30, &doubt(4, 500.0));
     assert_eq!(silent.outcome, Outcome::Nothing, "{silent}");
 }
@@ -345,16 +347,16 @@ fn a_wrong_policy_is_refused_with_all_of_its_errors() {
 fn a_spare_below_zero_holds_on_the_way_down_as_on_the_way_up() {
     let (mut engine, mut at) = (Engine::new(Policy { spare: -0.5, ..plain() }).expect("good"), 0);
     let grown = look(&mut engine, &mut at, 13, &seen(3, 340.0));
-    assert_eq!((grown.wanted, grown.outcome), (3, Outcome::Nothing), "a fourth would not be half busy: {grown}");
+    assert_eq!((grown.wanted, grown.outcome), (3, Outcome::Nothing), "a fourth node would be less than half busy: {grown}");
     let shrunk = look(&mut engine, &mut at, 13, &seen(4, 340.0));
-    assert_eq!((shrunk.wanted, shrunk.outcome), (3, Outcome::Shrink { drain: 1 }), "nor is the one there: {shrunk}");
+    assert_eq!((shrunk.wanted, shrunk.outcome), (3, Outcome::Shrink { drain: 1 }), "the fourth node is less than half busy: {shrunk}");
 }
 
-/// A node of a cluster that does what plans say, after a while.
+/// A simulated node that follows the plans after a delay.
 #[derive(Debug, Clone)]
 struct Simulated {
     view: NodeView,
-    /// Looks until it is ready, or gone.
+    /// The number of steps until the node is ready or has terminated.
     left: u32,
 }
 
@@ -397,8 +399,8 @@ fn turns() -> impl Strategy<Value = Vec<Turn>> {
     proptest::collection::vec(turn, 1..40)
 }
 
-/// The cluster follows its plan by one look, and grows by what the plan's size does not count yet, as [`crate::growing`]
-/// does; `next` numbers the nodes.
+/// Advances the cluster by one step of its plan, and launches the missing nodes as [`crate::scaler`] would. `next`
+/// numbers the new nodes.
 fn follow(nodes: &mut Vec<Simulated>, steering: &Orchestrator, next: &mut u32) {
     let Some(plan) = steering.plan() else { return };
     let mut coming = 0;
@@ -430,7 +432,8 @@ fn follow(nodes: &mut Vec<Simulated>, steering: &Orchestrator, next: &mut u32) {
     }
 }
 
-/// Plays `turns` to a cluster that follows its plans, then a steady load. The plan checker judges each plan inside.
+/// Applies `turns` to a cluster that follows its plans, and then applies a steady load. The orchestrator runs the plan
+/// checker on every plan.
 fn play(turns: Vec<Turn>) -> Result<(), TestCaseError> {
     let policy = plain();
     let mut steering = Orchestrator::new(Role::Distribution, policy.clone()).expect("good");
@@ -474,7 +477,7 @@ fn play(turns: Vec<Turn>) -> Result<(), TestCaseError> {
                     (!silent.contains_key(&index)).then_some((Metric::Readers, share)).into_iter().collect();
             }
             let views: Vec<NodeView> = nodes.iter().map(|node| node.view.clone()).collect();
-            // The plan checker judges each plan inside.
+            // The orchestrator runs the plan checker on every plan.
             let steered = steering.steer(
                 Mono(PACE * at),
                 UnixMillis(0),
@@ -487,7 +490,7 @@ fn play(turns: Vec<Turn>) -> Result<(), TestCaseError> {
             follow(&mut nodes, &steering, &mut next);
         }
     }
-    // Whatever happened before: a steady load is in the end carried, by no node too many.
+    // Whatever happened before, a steady load must end up with exactly the nodes that it needs.
     silent.clear();
     for _ in 0..400 {
         at += 1;
@@ -546,14 +549,14 @@ proptest! {
     }
 }
 
-/// Stories that random seeds found once.
+/// Regression cases that the property test found.
 #[test]
 fn nodes_that_fall_ill_cost_no_other_its_place_and_do_not_let_the_cluster_grow_for_ever() {
     let story = vec![Turn::Sick(2), Turn::Load(1480.9), Turn::Load(0.0), Turn::Pass(45), Turn::Sick(5)];
-    play(story).expect("an orchestrating node is in doubt, and would be spared where one goes");
+    play(story).expect("the orchestrator's own node is recently unhealthy while the cluster shrinks");
     let (high, none) = (Turn::Load(2411.2), Turn::Load(0.0));
     let story = [high, none.clone(), none, Turn::Sick(11), Turn::Sick(0), Turn::Sick(1), Turn::NewEpoch, Turn::Sick(2)];
-    play(story.into_iter().chain([Turn::NewEpoch]).collect()).expect("four in doubt at the most that there may be");
+    play(story.into_iter().chain([Turn::NewEpoch]).collect()).expect("four nodes are recently unhealthy at the maximum size");
 }
 
 #[test]
@@ -564,7 +567,7 @@ fn nothing_shrinks_while_a_node_may_be_back_in_a_moment() {
     assert_eq!(
         (decision.outcome, decision.rule),
         (Outcome::Nothing, Rule::Underway),
-        "one of two would go: {decision}"
+        "shrinking would drain one of the two healthy nodes: {decision}"
     );
     assert_eq!(look(&mut engine, &mut at, 1, &seen(3, 50.0)).outcome, Outcome::Shrink { drain: 1 });
 }
@@ -598,12 +601,12 @@ fn the_defaults_are_those_of_the_design() {
     assert_eq!((ingestion.shrink_step, distribution.shrink_step), (1, 1));
 }
 
-/// Two days of a cluster that follows its plans, with a match on the first: the plan checker judges each plan inside.
+/// Simulates two days with a scheduled event on the first. The orchestrator runs the plan checker on every plan.
 #[test]
 fn every_plan_keeps_to_the_schedules_that_hold() {
     let match_day = Schedule {
         name: "match day".into(),
-        // The first of January 1970 was a Thursday.
+        // 1 January 1970 was a Thursday.
         cron: "0 18 * * thu".into(),
         time_zone: "UTC".into(),
         lasts: Duration::from_secs(4 * 3_600),
@@ -618,7 +621,7 @@ fn every_plan_keeps_to_the_schedules_that_hold() {
     let (mut next, mut plans, mut sizes) = (4, 0, Vec::new());
     for look in 0..2 * 24 * 720_u32 {
         let hour = f64::from(look) / 720.0;
-        // Lowest when the match begins, highest when it ends.
+        // The load is lowest when the match begins and highest when it ends.
         let load = 500.0 + 480.0 * (hour * 0.8 - 3.41).sin();
         let serving = nodes.iter().filter(|node| node.view.condition == Condition::Serving).count().max(1);
         for node in &mut nodes {
@@ -639,7 +642,8 @@ fn every_plan_keeps_to_the_schedules_that_hold() {
     assert!(sizes.iter().any(|serving| *serving < 6) && sizes.iter().any(|serving| *serving > 9), "and outside of it");
 }
 
-/// "Load step to cloud call: 1 s after the short window agrees": what is pure adds one look, of two a second, at most.
+/// The target is a cloud call within 1 s of the end of the up window. The pure logic samples twice a second and may use
+/// at most two samples of that time.
 #[test]
 fn growth_is_decided_at_the_first_look_after_its_short_window() {
     let look = Duration::from_millis(500);
@@ -662,7 +666,7 @@ fn growth_is_decided_at_the_first_look_after_its_short_window() {
             plan.is_some_and(|plan| plan.size > 4)
         });
         let late = grown.expect("it grows").saturating_sub(step + window);
-        // Seen at the next look, and once more when the window ends between two.
+        // Allow one interval to notice the load step, and one more if the window ends between two samples.
         assert!(late <= 2 * look, "{late:?} after the window of {window:?}");
     }
 }
@@ -680,7 +684,7 @@ fn stale_metrics_are_no_metrics_and_hold_what_is_there() {
         assert_eq!((decision.outcome, decision.rule), (Outcome::Nothing, Rule::Hold), "{decision}");
     }
     let known = look(&mut engine, &mut at, 11, &seen(6, 150.0));
-    assert_eq!(known.outcome, Outcome::Nothing, "the window down begins when all is known again: {known}");
+    assert_eq!(known.outcome, Outcome::Nothing, "the down window restarts when all metrics are known again: {known}");
     assert_eq!(look(&mut engine, &mut at, 2, &seen(6, 150.0)).outcome, Outcome::Shrink { drain: 1 });
 }
 
@@ -709,8 +713,8 @@ fn a_most_that_was_lowered_is_reached_also_while_the_load_asks_for_more() {
 #[test]
 fn a_least_above_the_most_is_refused_and_named() {
     let policy = Policy { min: 5, max: 4, ..plain() };
-    let errors = Engine::new(policy).expect_err("no cluster can be so");
+    let errors = Engine::new(policy).expect_err("the range is invalid");
     assert_eq!(errors.len(), 1);
     assert_eq!(errors[0].key, "min");
-    assert!(errors[0].to_string().contains("above max, 4"), "{}", errors[0]);
+    assert!(errors[0].to_string().contains("greater than max (4)"), "{}", errors[0]);
 }

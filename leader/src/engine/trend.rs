@@ -1,38 +1,40 @@
-//! What passed lately: the slope of a load, and the extremes of a wish over a window.
+//! Sliding-window statistics for the scaling engine. [`Trend`] estimates how fast a load grows, and [`Extremes`] tracks
+//! the minimum and maximum of a value.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use mtxfleet_wire::Mono;
 
-/// Time between two samples, however often is looked: neighbours are too alike to tell noise from growth. It is the step of the
-/// weeks on which the defaults were chosen.
+/// The minimum time between stored samples. Closer samples are too correlated to distinguish noise from growth. The
+/// default policy was tuned on traces with this step.
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
-/// Samples below which no line is drawn.
+/// The minimum number of samples needed to fit a line.
 const FEWEST: usize = 5;
 
-/// A load that was away and is back within this has not grown: viewers who are cut connect again within half a minute.
+/// Load that drops and returns within this time does not count as growth. Disconnected viewers reconnect within about
+/// 30 s.
 const BACK_WITHIN: Duration = Duration::from_secs(120);
 
-/// Samples kept at most, whatever the window and the pace: a bound of memory.
+/// The maximum number of stored samples, which bounds memory use for any window length.
 const MOST: usize = 4_096;
 
-/// One look at a load.
+/// One measurement of a load.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     at: Mono,
     load: f64,
-    /// Of the last [`BACK_WITHIN`].
+    /// The peak load during the preceding [`RECOVERY_WINDOW`].
     highest: f64,
 }
 
-/// The least-squares line through a window of samples.
+/// Fits a least-squares line to a sliding window of load samples.
 #[derive(Debug, Clone)]
 pub struct Trend {
     window: Duration,
     samples: VecDeque<Sample>,
-    /// Of the last [`BACK_WITHIN`].
+    /// The loads seen during the last [`RECOVERY_WINDOW`].
     loads: Extremes<f64>,
 }
 
@@ -41,7 +43,8 @@ impl Trend {
         Self { window, samples: VecDeque::new(), loads: Extremes::new(BACK_WITHIN) }
     }
 
-    /// `at_most` is the load with what is doubtful of it: who begins while readers are being cut knows of them by that alone.
+    /// Adds a sample. `upper_bound` is the load including its uncertain part, and is used as the initial peak. If the
+    /// engine starts while readers are being disconnected, this keeps their return from looking like growth.
     pub fn push(&mut self, now: Mono, load: f64, at_most: f64) {
         let since_seen = |at: &Mono| now.since(*at);
         while self.samples.front().is_some_and(|old| since_seen(&old.at) > self.window) || self.samples.len() >= MOST {
@@ -54,14 +57,15 @@ impl Trend {
         }
     }
 
-    /// Begins anew, and still knows how high the load was.
+    /// Discards the samples but keeps the recent peak load.
     pub fn clear(&mut self) {
         self.samples.clear();
     }
 
-    /// Growth per second that stands out from `noise` standard errors of the slope; 0 when none does. What comes back raises the
-    /// load and not its highest; a peak of a moment, as of workers who read at two nodes while they move, the highest for long and
-    /// the load hardly. Both have to grow.
+    /// Returns the growth per second, minus `noise` standard errors of the slope, and never less than 0.
+    ///
+    /// Both the load and its recent peak must grow. Reconnecting viewers raise the load but not the peak. A short
+    /// spike, such as workers reading from two nodes while they move, raises the peak but hardly changes the load.
     pub fn growth(&self, noise: f64) -> f64 {
         let (Some(first), Some(last)) = (self.samples.front(), self.samples.back()) else { return 0.0 };
         let is_short = self.samples.len() < MOST && last.at.since(first.at) < self.window / 2;
@@ -93,7 +97,7 @@ fn slope(points: impl Iterator<Item = (f64, f64)> + Clone, noise: f64) -> f64 {
     (slope - noise * error).max(0.0)
 }
 
-/// Smallest and largest value of a window, in constant time on average.
+/// Tracks the minimum and maximum of a sliding window in amortized constant time.
 #[derive(Debug, Clone)]
 pub struct Extremes<T = u32> {
     window: Duration,
@@ -128,14 +132,14 @@ impl<T: Copy + PartialOrd> Extremes<T> {
         *self = Self::new(self.window);
     }
 
-    /// Time until the whole window has been seen; zero once it has.
+    /// Returns the time until the samples cover the whole window, or zero if they already do.
     pub fn remaining(&self, now: Mono) -> Duration {
         self.window.saturating_sub(self.since.map_or(Duration::ZERO, |since| now.since(since)))
     }
 
-    /// Time until no value of the window is `limit` or less, if all that come are more.
+    /// Returns the time until every value in the window exceeds `limit`, assuming that all future values do.
     pub fn above_in(&self, now: Mono, limit: T) -> Duration {
-        // The last small value is the smallest since then, so it is kept.
+        // The latest value at or below `limit` is smaller than all later values, so `rising` still contains it.
         let last_small = self.rising.iter().rev().find(|(_, value)| *value <= limit);
         let gone = last_small.map_or(Duration::ZERO, |(at, _)| self.window.saturating_sub(now.since(*at)));
         self.remaining(now).max(gone)
@@ -162,7 +166,7 @@ mod tests {
     fn the_time_until_a_window_agrees_counts_from_the_last_moment_that_did_not() {
         let mut wanted = Extremes::new(Duration::from_secs(2));
         wanted.push(at(0), 3);
-        assert_eq!(wanted.above_in(at(500), 2), Duration::from_millis(1_500), "all of the window is to be seen");
+        assert_eq!(wanted.above_in(at(500), 2), Duration::from_millis(1_500), "the whole window must be observed");
         for (when, value) in [(5_000, 2), (5_500, 4), (6_000, 3)] {
             wanted.push(at(when), value);
         }

@@ -1,7 +1,8 @@
-//! Which nodes go, with the reason of each.
+//! Chooses which nodes to drain when the cluster shrinks, and gives the reason for each choice.
 //!
-//! Never a protected one. Launching and orchestrating ones last; then unhealthy ones first, then those that an operator wants
-//! replaced, then those of the oldest image, then those of a zone that has more than its share, then the cheapest to drain.
+//! Protected nodes are never chosen, and launching nodes and the orchestrator are chosen last. The other nodes are
+//! ranked in this order: unhealthy nodes, nodes that an operator wants replaced, nodes with the oldest version, nodes
+//! in an over-represented zone, and nodes with the fewest readers or cameras to move.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,32 +12,33 @@ use serde::{Deserialize, Serialize};
 
 use super::{Condition, NodeView};
 
-/// Why this node, and no other.
-// No error: `thiserror` is here for `Display`, so that the words stand beside their variant.
+/// The reason why a node was chosen to be drained.
+// This is not an error type. `thiserror` only derives `Display`, which keeps each message next to its variant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum VictimReason {
-    #[error("it is not healthy")]
+    #[error("it is unhealthy")]
     Unhealthy,
-    #[error("it is to be replaced, or runs an older image: {version}")]
+    #[error("it is due for replacement or runs an older version ({version})")]
     OlderImage { version: String },
     #[error("its zone {zone} has {nodes} nodes, more than its share")]
     CrowdedZone { zone: String, nodes: u32 },
-    #[error("the fewest have to move: {to_move}")]
+    #[error("it has the fewest readers or cameras to move ({to_move})")]
     Cheapest { to_move: u32 },
 }
 
-/// Chooses up to `count` nodes to drain, the first choice first. Fewer when too few may go.
+/// Chooses up to `count` nodes to drain, best choice first. Returns fewer if not enough nodes are eligible.
 pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
     let mut left: Vec<&NodeView> = nodes.iter().filter(|node| may_go(node)).collect();
     let mut chosen = Vec::new();
     for _ in 0..count {
-        // Counted anew each time: the first one to go leaves its zone less crowded.
+        // Recount the zones on each iteration, because every chosen node makes its zone less crowded.
         let gone: Vec<&NodeId> = chosen.iter().map(|(node, _)| node).collect();
         let zones = zones(nodes.iter().filter(|node| !gone.contains(&&node.node)));
         let newest = left.iter().map(|node| parts(&node.version)).max().unwrap_or_default();
         let Some(best) = left.iter().copied().min_by_key(|node| {
-            // Of those to be replaced the orchestrator is the last, and still goes before any that is to stay.
+            // An outdated orchestrator is chosen after the other outdated nodes, but before any node that is up to
+            // date.
             let late = node.orchestrating && !node.outdated || node.condition == Condition::Launching;
             let sound = node.condition != Condition::Unhealthy;
             (
@@ -59,7 +61,7 @@ pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
             let nodes = zones.get(best.zone.as_str()).copied().unwrap_or_default();
             VictimReason::CrowdedZone { zone: best.zone.clone(), nodes }
         } else {
-            // Nothing shrinks on what is missing: whoever is chosen for this has said it.
+            // The engine does not shrink while metrics are missing, so this node has reported its load.
             VictimReason::Cheapest { to_move: best.to_move().unwrap_or(u32::MAX) }
         };
         left.retain(|node| node.node != best.node);
@@ -68,7 +70,7 @@ pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
     chosen
 }
 
-/// Whether a node can be chosen at all.
+/// Whether a node is eligible to be drained.
 pub fn may_go(node: &NodeView) -> bool {
     !node.protected && !matches!(node.condition, Condition::Draining { .. })
 }
@@ -81,14 +83,14 @@ fn zones<'a>(nodes: impl Iterator<Item = &'a NodeView>) -> BTreeMap<&'a str, u32
     zones
 }
 
-/// Nodes that its zone has above the even share, rounded up.
+/// Returns how many nodes the node's zone has above an even share, where the share is rounded up.
 fn excess(zones: &BTreeMap<&str, u32>, node: &NodeView) -> u32 {
     let total: u32 = zones.values().sum();
     let share = total.div_ceil(u32::try_from(zones.len()).unwrap_or(u32::MAX).max(1));
     zones.get(node.zone.as_str()).map_or(0, |nodes| nodes.saturating_sub(share))
 }
 
-/// The numbers of a version, so that 0.10 is newer than 0.9.
+/// Splits a version into its numbers, so that 0.10 sorts after 0.9.
 fn parts(version: &str) -> Vec<u64> {
     version.split(|c: char| !c.is_ascii_digit()).filter_map(|part| part.parse().ok()).collect()
 }
@@ -136,11 +138,11 @@ mod tests {
         nodes[8].protected = true;
         nodes[9].condition = Condition::Draining { cancellable: true };
         let order = order(&nodes);
-        assert_eq!(order[0], "sick: it is not healthy");
-        assert_eq!(order[1], "old: it is to be replaced, or runs an older image: 0.9.0");
-        assert_eq!(order[2], "cheap: the fewest have to move: 1");
+        assert_eq!(order[0], "sick: it is unhealthy");
+        assert_eq!(order[1], "old: it is due for replacement or runs an older version (0.9.0)");
+        assert_eq!(order[2], "cheap: it has the fewest readers or cameras to move (1)");
         assert!(order[7].starts_with("leader"), "{order:?}");
-        assert_eq!(order.len(), 8, "neither a protected node nor one that drains already: {order:?}");
+        assert_eq!(order.len(), 8, "protected and draining nodes are never chosen: {order:?}");
     }
 
     #[test]

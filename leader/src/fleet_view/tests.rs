@@ -16,7 +16,7 @@ fn owning(mut peer: Peer, stream: &str, flowing: bool, claim: u64) -> Peer {
         pushed: false,
         ready: true,
         flowing,
-        // A clock that is wrong by years decides nothing.
+        // A clock that is wrong by years must not affect ownership.
         since: UnixMillis(u64::MAX - claim),
         claim,
         legs: Vec::new(),
@@ -28,8 +28,8 @@ fn owning(mut peer: Peer, stream: &str, flowing: bool, claim: u64) -> Peer {
     peer
 }
 
-/// Time passes as it does for a node that is not held up, with the same peers all along, and a new report of each every
-/// second. What changed in the end.
+/// Updates the fleet once a second from `from` to `to` with fresh reports from the same peers. Asserts that nothing
+/// changes before `to`, and returns the changes at `to`.
 fn until(fleet: &mut Fleet, from: u64, to: u64, peers: impl Fn() -> Vec<Peer>) -> Vec<Change> {
     let mut update = |ms: u64| {
         let mut peers = peers();
@@ -47,14 +47,14 @@ fn a_node_that_stalls_for_a_second_is_suspected_and_never_dead() {
     let silent = || Peer { alive: false, ..peer("a", Role::Distribution) };
     assert_eq!(fleet.update(at(0), vec![peer("a", Role::Distribution)]), []);
     assert_eq!(fleet.update(at(1000), vec![silent()]), [Change::Suspected(id("a"))]);
-    assert_eq!(fleet.others_serving(Role::Distribution).count(), 0, "nothing new goes to a suspect");
+    assert_eq!(fleet.others_serving(Role::Distribution).count(), 0, "a suspect gets no new connections");
     assert_eq!(fleet.pass_time(at(2000)), []);
     assert_eq!(fleet.update(at(2100), vec![peer("a", Role::Distribution)]), []);
     assert_eq!(fleet.pass_time(at(60_000)), []);
     assert_eq!(fleet.others_serving(Role::Distribution).count(), 1);
 }
 
-/// A live node that does not hear `other`.
+/// Returns a live node that suspects `other`.
 fn suspecting(name: &str, other: &str) -> Peer {
     let mut peer = peer(name, Role::Distribution);
     peer.load.as_mut().expect("set").suspects = vec![id(other)];
@@ -66,7 +66,7 @@ fn a_node_that_is_told_of_before_it_is_heard_fell_silent_for_nobody() {
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
     let unheard = Peer { alive: false, ..peer("a", Role::Distribution) };
     assert_eq!(fleet.update(at(0), vec![unheard]), []);
-    assert_eq!(fleet.others_serving(Role::Distribution).count(), 0, "nothing is sent there yet");
+    assert_eq!(fleet.others_serving(Role::Distribution).count(), 0, "the node gets no connections yet");
     assert_eq!(fleet.update(at(100), vec![peer("a", Role::Distribution)]), []);
     assert_eq!(fleet.others_serving(Role::Distribution).count(), 1);
 }
@@ -78,7 +78,7 @@ fn a_node_silent_for_long_is_dead_once_another_confirms_it_and_said_so_once() {
     let hears_it = || vec![silent(), peer("b", Role::Distribution)];
     fleet.update(at(0), vec![peer("a", Role::Distribution), peer("b", Role::Distribution)]);
     fleet.update(at(1000), hears_it());
-    assert_eq!(until(&mut fleet, 2000, 7000, hears_it), [], "b hears it");
+    assert_eq!(until(&mut fleet, 2000, 7000, hears_it), [], "b does not suspect a");
     let confirmed = || vec![silent(), suspecting("b", "a")];
     assert_eq!(until(&mut fleet, 7100, 7100, confirmed), [Change::Died(id("a"))]);
     assert_eq!(until(&mut fleet, 8000, 8000, confirmed), []);
@@ -105,7 +105,7 @@ fn where_nobody_is_left_to_ask_the_registry_confirms_who_is_dead() {
     fleet.update(at(1000), all(false));
     let died = ["a", "b"].map(|name| Change::Died(id(name)));
     assert_eq!(until(&mut fleet, 2000, 6000, || all(false)), died);
-    assert_eq!(until(&mut fleet, 7000, 600_000, || all(false)), [], "it says nothing of the other role");
+    assert_eq!(until(&mut fleet, 7000, 600_000, || all(false)), [], "the registry confirms nothing about the other role");
 }
 
 #[test]
@@ -114,10 +114,10 @@ fn what_another_said_long_ago_confirms_nothing() {
     let suspected = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }, suspecting("b", "a")];
     fleet.update(at(0), vec![peer("a", Role::Distribution), peer("b", Role::Distribution)]);
     assert_eq!(fleet.update(at(1000), suspected()), [Change::Suspected(id("a"))]);
-    // Nothing new of b comes any more: this node is cut off, and does not know it yet.
+    // No new reports arrive from b. This node is partitioned but does not know it yet.
     let changes: Vec<Change> = (2..61).flat_map(|second| fleet.update(at(second * 1000), suspected())).collect();
     assert_eq!(changes, []);
-    assert_eq!(until(&mut fleet, 61_000, 61_000, suspected), [Change::Died(id("a"))], "b says so now");
+    assert_eq!(until(&mut fleet, 61_000, 61_000, suspected), [Change::Died(id("a"))], "b confirms with a fresh report");
 }
 
 #[test]
@@ -133,13 +133,13 @@ fn in_a_fleet_of_two_ones_own_word_is_enough() {
 fn a_node_that_was_held_up_takes_that_for_nobodys_silence() {
     let silent = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }, suspecting("b", "a")];
     let all = || vec![peer("a", Role::Distribution), peer("b", Role::Distribution)];
-    // It just fell silent, and was about to be dead.
+    // Cover a peer that has just stopped responding and one that is about to be declared dead.
     for silent_for in [1_000, 4_000] {
         let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
         fleet.update(at(0), all());
         fleet.update(at(1000), silent());
         assert_eq!(until(&mut fleet, 2000, 1000 + silent_for, silent), []);
-        // SIGSTOP, and SIGCONT: what it knows is of before.
+        // Simulate SIGSTOP and SIGCONT, after which this node's view is stale.
         let goes_on = 30_000;
         assert_eq!(fleet.pass_time(at(goes_on)), []);
         assert_eq!(until(&mut fleet, goes_on + 200, goes_on + 3_200, silent), [], "silent for {silent_for} ms before");
@@ -150,7 +150,7 @@ fn a_node_that_was_held_up_takes_that_for_nobodys_silence() {
     fleet.update(at(0), all());
     fleet.update(at(1000), silent());
     assert_eq!(fleet.update(at(30_000), silent()), []);
-    assert_eq!(until(&mut fleet, 31_000, 35_000, silent), [Change::Died(id("a"))], "what is silent on and on dies");
+    assert_eq!(until(&mut fleet, 31_000, 35_000, silent), [Change::Died(id("a"))], "a peer that stays unresponsive is declared dead");
 }
 
 #[test]
@@ -165,11 +165,11 @@ fn the_claim_whose_bytes_grow_owns_the_stream_then_the_one_of_the_later_generati
     fleet.update(at(1), vec![old_but_flowing.clone(), new_and_flowing.clone()]);
     assert_eq!(fleet.owners()[&cam].peer.node, id("b"));
     fleet.update(at(2), vec![old_but_flowing.clone(), Peer { alive: false, ..new_and_flowing }]);
-    assert_eq!(fleet.owners()[&cam].peer.node, id("a"), "a claim of a suspect comes after one of a live node");
+    assert_eq!(fleet.owners()[&cam].peer.node, id("a"), "a suspect's claim ranks below a live node's claim");
     for (claim, owner) in [(2, "b"), (0, "a")] {
         let just_come = owning(peer("b", Role::Ingestion), "cam1", false, claim);
         fleet.update(at(3), vec![Peer { alive: false, ..old_but_flowing.clone() }, just_come]);
-        assert_eq!(fleet.owners()[&cam].peer.node, id(owner), "of a node that crashed the camera has gone to the next");
+        assert_eq!(fleet.owners()[&cam].peer.node, id(owner), "after a crash, the higher generation decides");
     }
 }
 
@@ -217,6 +217,6 @@ fn a_node_that_nobody_heard_since_they_all_started_anew_is_told_of_in_the_end_so
     let mut fleet = Fleet::new(id("me"), DEAD_AFTER);
     let unheard = || vec![Peer { alive: false, ..peer("a", Role::Distribution) }, peer("b", Role::Distribution)];
     fleet.update(at(0), unheard());
-    assert_eq!(until(&mut fleet, 1000, 30_000, unheard), [], "b does not say so yet");
+    assert_eq!(until(&mut fleet, 1000, 30_000, unheard), [], "b has not confirmed yet");
     assert_eq!(fleet.silent().collect::<Vec<_>>(), [&id("a")]);
 }

@@ -1,4 +1,4 @@
-//! How many instances there are, are on their way, and are missing.
+//! Counts the group's existing, launching and missing instances, and derives the desired size from those counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,16 +10,16 @@ use crate::Note;
 use crate::cloud::Group;
 use crate::engine::{Condition, NodeView};
 
-/// An instance that has had its time to boot counts for so long more, and until the next listing: it is being replaced, or
-/// not, by then.
+/// An instance still counts as launching for this long, plus one poll interval, after its boot deadline. By then the
+/// orchestrator has decided whether to replace it.
 const JUDGED_WITHIN: Duration = Duration::from_secs(20);
 
-/// A drained node has ended its own instance by then, or it stays.
+/// A drained node that has not terminated its instance after this long is assumed to keep it.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 
 impl Growing {
-    /// Instances that were asked for and have no node yet, as the engine counts nodes. `known`: the instances of all
-    /// members that gossip knows, in whatever state.
+    /// Returns a placeholder node for each requested instance whose agent has not joined yet. `known` holds the
+    /// instances of all members in gossip, in any state.
     pub fn launching(&self, now: Mono, known: &BTreeSet<InstanceId>) -> Vec<NodeView> {
         let Some(Listing { group, .. }) = &self.listed else { return Vec::new() };
         let without_node = group.present().filter(|i| !known.contains(&i.id) && !self.outgoing.contains(&i.id));
@@ -27,7 +27,7 @@ impl Growing {
         let missing = self.pending(now, group) + self.places_held();
         let missing = std::iter::repeat_n(String::new(), missing as usize);
         let view = |(number, zone): (usize, String)| NodeView {
-            // A name that no agent has: a node that is not there yet is never told anything.
+            // This placeholder name belongs to no agent. The node is marked as protected, so no plan names it.
             node: NodeId::new(format!("launching-{}", number + 1)).expect("letters, a dash and a number are valid"),
             condition: Condition::Launching,
             silent: false,
@@ -42,7 +42,8 @@ impl Growing {
         booting.chain(missing).enumerate().map(view).collect()
     }
 
-    /// What has to be desired for the goal, as far as the group may have so many; `None` when that is so already.
+    /// Returns the desired size that the goal requires, limited to the group's maximum, or `None` if no increase is
+    /// needed.
     pub(super) fn wanted(&self, now: Mono, group: &Group, goal: &Goal) -> Option<u32> {
         self.uncapped(now, group, goal).map(|desired| desired.min(group.max)).filter(|desired| *desired > group.desired)
     }
@@ -52,31 +53,33 @@ impl Growing {
         let counted = goal.seats.iter().filter(|seat| seat.counted).count() + self.launching(now, &known).len();
         let missing = goal.size.saturating_sub(counted as u32);
         if missing > 0 {
-            // The end of a drained one takes one off the number, and may have done so since this listing: with it there would be one
-            // too many then. Without it there is one too few at worst, until the next.
+            // A drained node decrements the desired size when it terminates, which may have happened since this
+            // listing. Counting it could launch one instance too many. Leaving it out launches one too few at worst,
+            // until the next listing.
             let ends = |id: &InstanceId| self.drained.get(id).is_some_and(|since| now.since(*since) < ENDS_WITHIN);
             let staying = group.present().filter(|instance| !ends(&instance.id)).count() as u32;
             return Some(staying + self.pending(now, group) + missing);
         }
-        // One that has drained and ended itself may be listed for a while yet.
+        // A drained instance can stay in the listing for a while after it has terminated itself.
         let leaves = |id: &InstanceId| {
             goal.seats.iter().any(|seat| seat.instance.as_ref() == Some(id) && !seat.counted && !seat.serves)
         };
         let staying = group.present().filter(|instance| !leaves(&instance.id)).count() as u32;
-        // Launched unasked: the load has use for it all, or the number is at its least, below which none could be drained. What
-        // a cloud has too much of for a while only (it renews its instances, say) is no reason.
+        // Adopt instances that were launched without a request if the load needs all of them, or if the desired size is
+        // at the minimum so that none could be drained. A temporary surplus, such as during an instance refresh, is not
+        // adopted.
         let adopted = staying > group.desired && (goal.load_wants >= staying || group.desired <= group.min);
         adopted.then_some(staying)
     }
 
-    /// More are wanted than the group may have.
+    /// Returns a note if the goal requires more instances than the group's maximum.
     pub(super) fn at_most(&self, now: Mono, listing: &Listing) -> Option<Note> {
         let wanted = self.uncapped(now, &listing.group, self.goal_on(now, listing)?)?;
         let max = listing.group.max;
         (wanted > max).then_some(Note::GroupAtMost { max, wanted })
     }
 
-    /// What was decided lately, on this listing.
+    /// Returns the goal if it is recent and was based on this listing.
     pub(super) fn goal_on(&self, now: Mono, listing: &Listing) -> Option<&Goal> {
         let holds = |goal: &&Goal| now.since(goal.decided) <= GOAL_HOLDS && goal.listing == Some(listing.number);
         self.goal.as_ref().filter(holds)
@@ -86,11 +89,12 @@ impl Growing {
         self.listed.as_ref().map_or(0, |listing| self.outgoing.places_held(&listing.group))
     }
 
-    /// As many as were wanted serve, or come, without any that is to be replaced: where one was ill for long, another was
-    /// launched in its stead. `None` before there is a decision on the newest listing.
+    /// Whether enough other nodes are serving or launching that `instance` needs no replacement. This happens if it was
+    /// unhealthy for so long that another node has already been launched. Returns `None` until a decision has been made
+    /// on the newest listing.
     pub(super) fn is_made_up_for(&self, now: Mono, listing: &Listing, instance: &InstanceId) -> Option<bool> {
         if self.goal.is_none() {
-            // Where nobody decides on a size, none was launched in anybody's stead.
+            // Without scaling decisions, no substitute can have been launched.
             return Some(false);
         }
         let (group, seats) = (&listing.group, &self.goal_on(now, listing)?.seats);
@@ -103,7 +107,8 @@ impl Growing {
         Some(there >= self.outgoing.size_for(instance)? && group.desired > group.min)
     }
 
-    /// Instances that are desired and not even listed yet. A cloud that launches nothing is not waited for for ever.
+    /// Returns the number of desired instances that are not listed yet. Returns 0 after the boot deadline, so that a
+    /// cloud that launches nothing is not awaited forever.
     fn pending(&self, now: Mono, group: &Group) -> u32 {
         let waits = self.short_since.is_some_and(|since| now.since(since) < self.settings.boot_deadline);
         if waits { group.desired.saturating_sub(group.present().count() as u32) } else { 0 }

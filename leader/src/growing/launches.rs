@@ -1,4 +1,5 @@
-//! How long launches take: measured from the cloud's own word of an instance's age to its node's first service.
+//! Measures how long launches take, from the launch time that the cloud reports until the node is in service. The
+//! scaling engine uses the result as its lead time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -8,16 +9,16 @@ use mtxfleet_wire::{InstanceId, Mono};
 use super::Seat;
 use crate::cloud::Group;
 
-/// The lead is the median of so many: one slow start is no rule.
+/// The lead time is the median of this many launches, so that one slow launch does not distort it.
 const REMEMBERED: usize = 5;
 
-/// Phases of a launch, each from its beginning; `None`: not yet.
+/// The milestones of one launch, each measured from its start. A milestone is `None` until it is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaunchTimes {
     pub instance: InstanceId,
-    /// Its agent spoke.
+    /// When the agent joined the fleet.
     pub joined: Option<Duration>,
-    /// Its MediaMTX answered, and it is in service.
+    /// When MediaMTX responded and the node entered service.
     pub serving: Option<Duration>,
     pub first_reader: Option<Duration>,
 }
@@ -25,9 +26,10 @@ pub struct LaunchTimes {
 #[derive(Debug)]
 struct Launch {
     began: Mono,
-    /// The cloud says when it began.
+    /// Whether the cloud reported the instance's age.
     told: bool,
-    /// It was seen before it served: the moment at which it did is known. `None` before the first look.
+    /// Whether the instance was seen before it served, so that the moment when it entered service can be measured.
+    /// `None` before the first sample.
     watched: Option<bool>,
     times: LaunchTimes,
 }
@@ -40,13 +42,14 @@ pub(super) struct Launches {
 }
 
 impl Launches {
-    /// Takes in new instances, and forgets those that are gone.
+    /// Starts tracking new instances and forgets instances that are no longer listed.
     pub(super) fn listed(&mut self, now: Mono, group: &Group, boot_deadline: Duration) {
         self.known.retain(|id, _| group.instance(id).is_some());
         for instance in &group.instances {
-            // Of a cloud that tells no age it is taken from the first look on.
+            // If the cloud reports no age, measure from the first listing.
             let age = instance.age.unwrap_or_default();
-            // An old one may have served for days, also where it does not at this moment, or was not heard of yet.
+            // Do not measure old instances. One may have served for days even if it is not serving now or has not been
+            // seen in gossip yet.
             let is_new = age <= now.0 && age < boot_deadline;
             let times = LaunchTimes { instance: instance.id.clone(), joined: None, serving: None, first_reader: None };
             let new = Launch {
@@ -101,7 +104,7 @@ impl Launches {
         leads.get(leads.len() / 2).copied()
     }
 
-    /// Since its launch; `None` for one that is not listed.
+    /// Returns the time since the instance was launched, or `None` if it is not listed.
     pub(super) fn age(&self, now: Mono, instance: &InstanceId) -> Option<Duration> {
         self.known.get(instance).map(|launch| now.since(launch.began))
     }
@@ -135,8 +138,8 @@ mod tests {
             }
             launches.lead()
         };
-        assert_eq!(lead(MINUTE * 1_500, &[true, false, true]), None, "away after the first look");
-        assert_eq!(lead(MINUTE * 1_500, &[false, true]), None, "away at the first look");
+        assert_eq!(lead(MINUTE * 1_500, &[true, false, true]), None, "down after the first sample");
+        assert_eq!(lead(MINUTE * 1_500, &[false, true]), None, "down at the first sample");
         assert_eq!(lead(MINUTE * 3_000, &[false, true]), None, "older than this agent");
         assert_eq!(lead(MINUTE, &[false, true]), Some(MINUTE * 2));
     }

@@ -1,4 +1,4 @@
-//! Instances that others are to take the place of: the cloud is told to end them, one at a time.
+//! Tracks the instances that must be replaced. The scaler asks the cloud to terminate them one at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,26 +9,27 @@ use super::pause_after;
 use crate::Note;
 use crate::cloud::{CloudError, Group, InstanceState};
 
-/// An instance that was ended is not ended again before.
+/// The minimum time before termination of the same instance is requested again.
 const END_AGAIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
-    /// With the size that was wanted when each was found out.
+    /// The instances to replace, each with the cluster size that was desired when it was marked.
     instances: BTreeMap<InstanceId, u32>,
     ended: BTreeMap<InstanceId, Mono>,
-    /// Of those to be replaced, the ones that the cloud refused to end.
+    /// The instances that the cloud refused to terminate.
     kept: BTreeSet<InstanceId>,
-    /// Those that the cloud did not end when it was asked, for whatever reason: others have their turn first.
+    /// The instances whose termination failed for any reason. Other instances are tried first.
     failed: BTreeMap<InstanceId, Mono>,
-    /// A cloud that keeps one instance still launches others: these pauses hold up no growth.
+    /// The end of the termination backoff. It is separate from the backoff for growth, because a cloud that refuses to
+    /// terminate one instance can still launch others.
     pause_until: Mono,
     failures: u32,
     problem: Option<Note>,
 }
 
 impl Outgoing {
-    /// These, and no others; `size` is what is wanted now.
+    /// Replaces the set of instances to terminate. `size` is the currently desired cluster size.
     pub(super) fn set(&mut self, instances: BTreeSet<InstanceId>, size: u32) {
         self.kept.retain(|kept| instances.contains(kept));
         self.failed.retain(|failed, _| instances.contains(failed));
@@ -43,18 +44,19 @@ impl Outgoing {
         self.instances.contains_key(instance)
     }
 
-    /// The size that was wanted when this one was found out.
+    /// Returns the cluster size that was desired when this instance was marked for replacement.
     pub(super) fn size_for(&self, instance: &InstanceId) -> Option<u32> {
         self.instances.get(instance).copied()
     }
 
-    /// One that is to be replaced holds the place of the one that comes after it; nothing comes after one that is kept.
+    /// Returns the number of instances that reserve a slot for their replacement. An instance that the cloud refuses to
+    /// terminate gets no replacement and reserves nothing.
     pub(super) fn places_held(&self, group: &Group) -> u32 {
         let held = |id: &InstanceId| self.contains(id) && !self.kept.contains(id);
         group.present().filter(|instance| held(&instance.id)).count() as u32
     }
 
-    /// What the cloud refused to the last term it may grant to this one.
+    /// Clears earlier failures when a new term begins, because the cloud may now accept what it refused before.
     pub(super) fn begin_term(&mut self, now: Mono) {
         (self.pause_until, self.failures, self.problem) = (now, 0, None);
         self.kept.clear();
@@ -65,7 +67,8 @@ impl Outgoing {
         self.ended.retain(|id, _| group.instance(id).is_some());
     }
 
-    /// The next one to be ended: not before the last one's end shows in the listing, made at `listed`.
+    /// Returns the next instance to terminate. Returns `None` until the listing, taken at `listed`, is newer than the
+    /// previous termination.
     pub(super) fn due(&self, now: Mono, group: &Group, listed: Mono) -> Option<&InstanceId> {
         if now < self.pause_until || self.ended.values().any(|ended| *ended > listed) {
             return None;
@@ -75,7 +78,7 @@ impl Outgoing {
         self.instances.keys().filter(there).filter(due).min_by_key(|id| self.failed.get(*id))
     }
 
-    /// `error`: why the cloud did not end it. After a time-out it may have done as it was told.
+    /// Handles the result of a termination call. After a timeout, the call may still have taken effect.
     pub(super) fn answered(&mut self, now: Mono, instance: InstanceId, error: Option<CloudError>) {
         let Some(error) = error else {
             self.kept.remove(&instance);
@@ -93,7 +96,7 @@ impl Outgoing {
         self.problem = Some(Note::NotEnded { instance, error });
     }
 
-    /// Why the cloud did not end what it was asked to end last, for people.
+    /// Returns a note that explains why the last termination failed.
     pub(super) const fn problem(&self) -> Option<&Note> {
         self.problem.as_ref()
     }

@@ -1,4 +1,4 @@
-//! Growing against a cloud and a registry that do as they are told, well or badly.
+//! Tests the group scaler against a mock cloud and registry that can fail in various ways.
 
 use std::collections::BTreeMap;
 
@@ -10,30 +10,30 @@ use crate::cloud::{Instance, InstanceState};
 
 const MAX: u32 = 20;
 
-/// How the cloud does what it is asked.
+/// The faults that the mock cloud and registry inject.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Mood {
     fails: bool,
     throttles: bool,
     half_lists: bool,
-    /// It does as told, and its answer is lost.
+    /// Calls take effect, but their responses are lost.
     mute: bool,
     launches_nothing: bool,
     launches_twice: bool,
     registry_away: bool,
-    /// It refuses to end anything.
+    /// The cloud refuses to terminate any instance.
     keeps: bool,
-    /// It refuses to end this one.
+    /// The cloud refuses to terminate this instance.
     keeps_one: Option<InstanceId>,
 }
 
-/// A cloud group, a registry, and the node that grows; instances become nodes that serve after 10 s.
+/// A mock cloud group and registry, with the scaler under test. Instances start serving 10 s after launch.
 struct World {
     now: u64,
     growing: Growing,
     term: u64,
     lease: u64,
-    /// `None`: Redis is away, and this node alone may grow the cluster.
+    /// Whether this node holds the lease. `None` means that Redis is unreachable and the node is in grow-only mode.
     has_lease: Option<bool>,
     want: Option<u32>,
     agrees_in: Option<Duration>,
@@ -112,7 +112,7 @@ impl World {
         self.now >= born + 10
     }
 
-    /// As the orchestrator does: what is there is wanted, and more only where the load asks for more.
+    /// Builds a goal as the orchestrator would: the current size, or more if the load needs more.
     fn goal(&self) -> Option<Goal> {
         let want = self.want?;
         let member = |(id, (born, _)): (&InstanceId, &(u64, InstanceState))| {
@@ -150,7 +150,7 @@ impl World {
         self.turn();
     }
 
-    /// Turns, until nothing more is asked.
+    /// Executes the scaler's requests until it has no more.
     fn turn(&mut self) {
         let (now, mandate) = (self.mono(), self.mandate());
         let asks = self.growing.pass_time(now, mandate, &mut self.calls_under_way);
@@ -160,7 +160,7 @@ impl World {
                 Ask::Cloud(ask) => {
                     let number = ask.number;
                     if let Some(answer) = self.cloud(ask) {
-                        let (_, call) = self.calls_under_way.answered(number).expect("waited for");
+                        let (_, call) = self.calls_under_way.answered(number).expect("the call is in flight");
                         self.growing.answered(now, call, answer);
                     }
                 }
@@ -213,7 +213,7 @@ impl World {
                 if self.mood.keeps || self.mood.keeps_one.as_ref() == Some(&instance) {
                     return Some(Err(CloudError::Refused("it is kept".into())));
                 }
-                assert!(!decrement || self.desired > 2, "never below the least");
+                assert!(!decrement || self.desired > 2, "the group never shrinks below its minimum");
                 self.desired -= u32::from(decrement);
                 if let Some((_, state)) = self.instances.get_mut(&instance) {
                     *state = InstanceState::Ending;
@@ -257,7 +257,7 @@ impl World {
         self.growing.notes(self.mono()).iter().map(|note| format!("{note}\n")).collect()
     }
 
-    /// Another node takes over; what this one knew is gone.
+    /// Simulates another node taking over with a new term and no previous state.
     fn succeed(&mut self) {
         self.term += 1;
         self.highest_term = self.term;
@@ -275,7 +275,7 @@ fn what_is_missing_is_asked_for_once_and_after_the_term_was_checked() {
     let mut world = World::new(2);
     world.want = Some(2);
     world.seconds(20);
-    assert_eq!((world.log.len(), world.desired), (0, 2), "all is there");
+    assert_eq!((world.log.len(), world.desired), (0, 2), "no instances are missing");
     world.want = Some(4);
     world.seconds(2);
     assert_eq!(world.log, ["term", "set"], "at the first decision on a new listing");
@@ -285,7 +285,7 @@ fn what_is_missing_is_asked_for_once_and_after_the_term_was_checked() {
     world.seconds(3);
     world.want = Some(7);
     world.seconds(60);
-    assert_eq!(world.calls, [4, 5, 7], "more while others launch");
+    assert_eq!(world.calls, [4, 5, 7], "the size can grow while other instances launch");
 }
 
 #[test]
@@ -297,10 +297,10 @@ fn where_a_window_ends_in_growth_the_cloud_was_listed_before_and_is_asked_at_onc
         let before = world.listings;
         world.agrees_in = Some(wait);
         world.second();
-        assert_eq!(world.listings, before + 1, "the one there is would be too old");
+        assert_eq!(world.listings, before + 1, "the existing listing would be too old");
         (world.agrees_in, world.want) = (None, Some(3));
         world.second();
-        assert_eq!(world.calls, [3], "no listing is waited for");
+        assert_eq!(world.calls, [3], "growth does not wait for a listing");
     }
     let mut world = World::new(2);
     (world.want, world.agrees_in) = (Some(2), Some(Duration::from_secs(30)));
@@ -318,7 +318,7 @@ fn a_number_is_never_lowered_and_the_most_of_the_group_is_kept() {
     world.seconds(30);
     assert_eq!(world.calls, [MAX]);
     let notes = world.notes();
-    assert!(notes.contains("may have 20 instances, where 99 are wanted"), "{notes}");
+    assert!(notes.contains("99 instances are needed, but the cloud group's maximum is 20"), "{notes}");
 }
 
 #[test]
@@ -330,7 +330,7 @@ fn an_instance_that_leaves_keeps_its_place_until_it_has_ended() {
     assert!(world.calls.is_empty(), "two serve and two are wanted");
     world.want = Some(3);
     world.seconds(2);
-    assert_eq!(world.calls, [4], "three that serve beside the one that leaves");
+    assert_eq!(world.calls, [4], "three serving instances plus the leaving one");
     world.instances.remove(&id("i-1"));
     world.desired -= 1;
     world.seconds(30);
@@ -358,7 +358,7 @@ fn one_that_ended_itself_and_is_still_listed_is_not_taken_for_one_that_the_cloud
     world.desired = 2;
     world.seconds(30);
     assert_eq!(world.calls, [] as [u32; 0]);
-    // Beside one that the cloud did add.
+    // An instance that the cloud really added is adopted.
     world.launch(1, 0);
     world.seconds(30);
     assert_eq!(world.calls, [3]);
@@ -381,8 +381,8 @@ fn a_cloud_that_launches_nothing_is_asked_once_and_told_of() {
     world.seconds(300);
     assert_eq!(world.calls, [4]);
     let known: BTreeSet<InstanceId> = world.instances.keys().cloned().collect();
-    assert!(world.growing.launching(world.mono(), &known).is_empty(), "not waited for for ever");
-    assert!(world.notes().contains("has 2 instances where 4 are desired, and has launched none"), "{}", world.notes());
+    assert!(world.growing.launching(world.mono(), &known).is_empty(), "launches time out");
+    assert!(world.notes().contains("has 2 of 4 desired instances and has launched none"), "{}", world.notes());
     world.mood.launches_nothing = false;
     world.seconds(30);
     assert_eq!((world.calls.as_slice(), world.present()), ([4].as_slice(), 4));
@@ -397,7 +397,7 @@ fn a_cloud_that_launches_twice_is_not_asked_for_more() {
     assert_eq!((world.calls.as_slice(), world.present()), ([4].as_slice(), 6));
     world.want = Some(7);
     world.seconds(60);
-    assert_eq!(world.calls, [4, 7], "one more than there are, not than were desired");
+    assert_eq!(world.calls, [4, 7], "the request adds one to the actual count, not to the desired size");
 }
 
 #[test]
@@ -411,9 +411,9 @@ fn instances_whose_agents_never_speak_count_as_launching_until_they_are_judged()
     let known: BTreeSet<InstanceId> = [id("i-1"), id("i-2")].into();
     assert_eq!(world.growing.launching(world.mono(), &known).len(), 1);
     world.seconds(70);
-    assert_eq!(world.growing.launching(world.mono(), &known).len(), 1, "it holds its place until it is judged");
+    assert_eq!(world.growing.launching(world.mono(), &known).len(), 1, "the instance counts until the replacement decision");
     world.seconds(20);
-    assert_eq!(world.growing.launching(world.mono(), &known).len(), 0, "nobody replaces it");
+    assert_eq!(world.growing.launching(world.mono(), &known).len(), 0, "the instance stops counting even if it is not replaced");
 }
 
 #[test]
@@ -425,7 +425,7 @@ fn half_a_listing_is_no_listing() {
     world.want = Some(6);
     world.seconds(60);
     assert!(world.calls.is_empty());
-    assert_eq!(world.notes(), "the cloud's listing is not complete: half\n");
+    assert_eq!(world.notes(), "the cloud's instance listing is incomplete: half\n");
     world.mood.half_lists = false;
     world.seconds(40);
     assert_eq!(world.calls, [6]);
@@ -441,7 +441,7 @@ fn a_cloud_that_fails_or_throttles_is_asked_again_with_growing_pauses() {
         world.mood = mood;
         world.want = Some(3);
         world.seconds(600);
-        assert_eq!(world.listings, before, "the fake counts those it answers");
+        assert_eq!(world.listings, before, "the mock counts only successful listings");
         let asked = world.asked - asked;
         assert!((8..=25).contains(&asked), "{asked}");
         world.mood = Mood::default();
@@ -462,7 +462,7 @@ fn a_call_whose_answer_is_lost_is_not_made_twice() {
     world.mood = Mood::default();
     world.seconds(60);
     assert_eq!((world.calls.as_slice(), world.present()), ([4].as_slice(), 4));
-    assert_eq!(world.notes(), "", "it was carried out");
+    assert_eq!(world.notes(), "", "the call took effect");
 }
 
 #[test]
@@ -502,7 +502,7 @@ fn one_whose_term_is_over_asks_for_nothing() {
     assert!(world.calls.is_empty());
     world.term = 3;
     world.seconds(10);
-    assert_eq!(world.calls, [4], "a new term of its own");
+    assert_eq!(world.calls, [4], "a new term allows growth again");
     world.has_lease = Some(false);
     world.want = Some(6);
     world.seconds(10);
@@ -531,7 +531,7 @@ fn without_redis_the_one_that_may_lets_the_cluster_grow() {
     world.want = Some(3);
     world.mood.registry_away = true;
     world.seconds(20);
-    assert!(world.calls.is_empty(), "nobody says that its term is the latest");
+    assert!(world.calls.is_empty(), "the term cannot be confirmed");
     world.has_lease = None;
     world.seconds(10);
     assert_eq!((world.calls.as_slice(), world.log.as_slice()), ([3].as_slice(), ["set"].as_slice()));
@@ -577,11 +577,11 @@ fn an_ill_instance_in_whose_stead_another_was_launched_is_ended_with_decrement()
     world.seconds(5);
     world.leaving.insert(id("i-2"));
     world.seconds(30);
-    assert_eq!((world.calls.as_slice(), world.present()), ([4].as_slice(), 4), "it was ill for long");
+    assert_eq!((world.calls.as_slice(), world.present()), ([4].as_slice(), 4), "a substitute was launched for the unhealthy instance");
     world.growing.replace([id("i-2")].into());
     world.seconds(60);
     assert_eq!((world.ended.as_slice(), world.desired, world.present()), ([id("i-2")].as_slice(), 3, 3));
-    assert_eq!((world.calls.len(), world.born), (1, 4), "one was launched for it, and no more");
+    assert_eq!((world.calls.len(), world.born), (1, 4), "exactly one substitute was launched");
 }
 
 #[test]
@@ -593,12 +593,12 @@ fn a_cloud_that_does_not_answer_when_told_to_end_an_instance_is_told_to_people()
     world.leaving.insert(id("i-2"));
     world.growing.replace([id("i-2")].into());
     world.seconds(30);
-    assert!(world.notes().starts_with("i-2 is not ended: "), "{}", world.notes());
+    assert!(world.notes().starts_with("cannot terminate i-2:"), "{}", world.notes());
     world.mood.mute = false;
     world.growing.replace(BTreeSet::new());
     world.seconds(60);
     assert_eq!((world.ended.as_slice(), world.desired, world.present()), ([id("i-2")].as_slice(), 3, 3));
-    assert_eq!(world.notes(), "", "it is gone");
+    assert_eq!(world.notes(), "", "the instance is gone");
 }
 
 #[test]
@@ -626,7 +626,7 @@ fn a_dead_instance_that_the_cloud_keeps_is_made_up_for_and_ended_with_decrement_
     world.mood.keeps = false;
     world.seconds(90);
     assert_eq!((world.ended.as_slice(), world.desired, world.present()), ([id("i-2")].as_slice(), 3, 3));
-    assert_eq!((world.calls.len(), world.born), (1, 4), "one was launched for it, and no more");
+    assert_eq!((world.calls.len(), world.born), (1, 4), "exactly one substitute was launched");
 }
 
 #[test]
@@ -636,11 +636,12 @@ fn for_an_instance_that_the_cloud_keeps_none_is_launched_beside_the_one_that_cam
     world.seconds(5);
     world.leaving.insert(id("i-2"));
     world.seconds(30);
-    assert_eq!(world.calls, [4], "it was ill for long");
+    assert_eq!(world.calls, [4], "a substitute was launched for the unhealthy instance");
     world.growing.next_listing = Mono::default();
     world.second();
 
-    // A decision counts the place that it holds for another. Then the cloud refuses, and the next listing takes its time.
+    // The goal counts the slot reserved for a replacement. The cloud then refuses to terminate, and the next listing
+    // has not arrived yet.
     world.growing.replace([id("i-2")].into());
     let (goal, now, mandate) = (world.goal(), world.mono(), world.mandate());
     world.growing.aim(goal);
@@ -650,7 +651,7 @@ fn for_an_instance_that_the_cloud_keeps_none_is_launched_beside_the_one_that_cam
     world.growing.term_checked(now, number, FencedAnswer::Written);
     let second = world.growing.pass_time(now, mandate, calls);
     let [Ask::Cloud(end)] = &second[..] else { panic!("{second:?}") };
-    let (_, call) = calls.answered(end.number).expect("waited for");
+    let (_, call) = calls.answered(end.number).expect("the call is in flight");
     world.growing.answered(now, call, Err(CloudError::Refused("it is kept".into())));
     let next = world.growing.pass_time(now, mandate, calls);
     assert!(matches!(&next[..], [Ask::Cloud(ask)] if ask.call == CloudCall::Describe), "{next:?}");
@@ -672,10 +673,10 @@ fn what_was_launched_unasked_and_is_wanted_is_taken_into_the_number() {
     let mut world = World::new(5);
     (world.desired, world.want) = (3, Some(5));
     world.seconds(20);
-    assert_eq!((world.calls.as_slice(), world.born), ([5].as_slice(), 5), "nothing is launched for it");
+    assert_eq!((world.calls.as_slice(), world.born), ([5].as_slice(), 5), "nothing new is launched");
     world.launch(1, world.now);
     world.seconds(60);
-    assert_eq!(world.calls, [5], "one more than the load asks for is left to be drained");
+    assert_eq!(world.calls, [5], "an instance that the load does not need is left to be drained");
 }
 
 #[test]
@@ -683,7 +684,7 @@ fn the_lead_is_the_median_of_the_launches_that_were_watched() {
     let mut world = World::new(2);
     world.want = Some(2);
     world.seconds(20);
-    assert_eq!(world.growing.lead(), None, "those served when they were first seen");
+    assert_eq!(world.growing.lead(), None, "the initial nodes were already serving when first seen");
     world.want = Some(5);
     world.seconds(40);
     assert_eq!(world.growing.lead(), Some(Duration::from_secs(10)));
@@ -698,7 +699,7 @@ fn what_the_cloud_would_not_end_is_known_before_it_is_drained() {
     let mut world = World::new(2);
     world.want = Some(2);
     world.seconds(3);
-    assert!(world.growing.keeps(&id("i-1")).is_some_and(|why| why.contains("its least")));
+    assert!(world.growing.keeps(&id("i-1")).is_some_and(|why| why.contains("its minimum")));
     world.want = Some(3);
     world.seconds(30);
     assert_eq!(world.growing.keeps(&id("i-1")), None);
@@ -737,7 +738,8 @@ fn happenings() -> impl Strategy<Value = Vec<Happens>> {
     proptest::collection::vec(one, 1..40)
 }
 
-/// What happens to a group and whoever grows it. `World::cloud` holds each call to its lease, and to never lowering the number.
+/// Applies a sequence of steps. `World::cloud` asserts that every call fits within the lease and never lowers the
+/// desired size.
 fn play(story: Vec<Happens>) -> Result<(), TestCaseError> {
     let mut world = World::new(2);
     let mut most = 2;

@@ -1,8 +1,8 @@
-//! What an orchestrator makes of the health of its cluster.
+//! The orchestrator's assessment of its cluster's health.
 //!
-//! Each agent finds its own ills and tells them by gossip; each also asks a few others' RTSP ports. Here both come
-//! together: [`cut_off`] tells a broken network from a broken server, and [`replacement`] decides which machines are to
-//! be replaced, and which not yet.
+//! Each agent gossips the results of its own health checks and probes the RTSP ports of a few other nodes.
+//! [`partitioned`] combines the two to distinguish a network failure from a server failure. [`replacement`] decides
+//! which machines to replace.
 
 pub mod replacement;
 
@@ -13,17 +13,18 @@ use mtxfleet_wire::{LoadReport, NodeId};
 
 use crate::Member;
 
-/// A node that is ill, or silent, keeps its place in the count, and its cameras, for so long: most are well again by then, or dead.
+/// An unhealthy or unresponsive node keeps its cameras and counts towards the cluster's size for this long. Most nodes
+/// recover or are declared dead within this time.
 pub(crate) const DOUBTED_FOR: Duration = Duration::from_secs(15);
 
-/// Half of a cluster looks dead, and more than one node: then it is the detector that is doubted, and not they. A network that is
-/// split looks the same from both sides.
+/// Whether at least two nodes, and at least half of the cluster, appear dead. That suggests a network partition, which
+/// looks the same from both sides, so the failure detector is not trusted.
 pub const fn looks_split(dead: usize, of: usize) -> bool {
     dead >= 2 && dead * 2 >= of
 }
 
-/// Live nodes that find nothing wrong with themselves, and those that do not reach their RTSP ports: it is the way between that
-/// is broken, and no server.
+/// Maps each live, healthy node to the nodes that cannot reach its RTSP port. These cases indicate a network failure
+/// and not a server failure.
 pub fn cut_off<'a>(members: impl Iterator<Item = &'a Member>) -> BTreeMap<&'a NodeId, Vec<&'a NodeId>> {
     let alive = members.filter(|member| member.is_alive());
     let alive: Vec<(&NodeId, &LoadReport)> =

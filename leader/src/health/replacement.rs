@@ -1,25 +1,27 @@
-//! Which machines of a cluster are to be replaced, and why, and which not yet.
+//! Decides which machines of a cluster to replace, and which replacements to postpone.
 //!
-//! A machine is replaced by ending its instance without decrement: the cloud's group then launches another. Orders are
-//! absolute: an instance that is gone already is ended again without harm.
+//! To replace a machine, the orchestrator terminates its instance without decrementing the group, so the group launches
+//! another. Repeating the request for an instance that is already gone is harmless.
 //!
-//! | what | becomes | after |
+//! | Situation | Result | Delay |
 //! |---|---|---|
 //! | a dead member with an instance | [`ReplaceReason::Dead`] | `settle` |
-//! | a member that asks for it | [`ReplaceReason::Hopeless`] | `settle`, and once it is drained where its server works |
-//! | an instance that no agent speaks for | [`ReplaceReason::NeverJoined`] | its boot deadline |
-//! | an agent whose instance is not in the group | [`Replacements::strays`]: said, never ended | at once |
-//! | a member whose machine has another node that lives | nothing | |
-//! | an instance whose node was protected, or drained to be kept, when it fell silent | nothing | |
+//! | a member that asks for it | [`ReplaceReason::NeedsReplacement`] | `settle`, plus a drain if its server works |
+//! | an instance whose agent never joined | [`ReplaceReason::NeverJoined`] | its boot deadline |
+//! | an agent whose instance is not in the group | [`Replacements::strays`]: reported only | none |
+//! | a member that shares its machine with a live node | no action | |
+//! | an instance whose node was protected or kept when it stopped responding | no action | |
 //!
-//! Architecture invariant: without a complete listing of the group nothing is replaced, and nothing is an orphan.
+//! Architecture invariant: without a complete listing of the group, no instance is replaced or reported as an orphan.
 //!
-//! Nobody is replaced while the cluster [looks split](looks_split). Gossip forgets the silent after a while, and who has just
-//! started never heard them, so an instance that nobody speaks for is as good as dead here. Who hears nobody at all doubts itself.
+//! No dead node is replaced while the cluster [looks partitioned](looks_partitioned). Instances without an agent count
+//! as dead for that check, because gossip eventually forgets unresponsive nodes and a newly started agent never saw
+//! them. An orchestrator that reaches no other node assumes that it is the one that is isolated.
 //!
-//! A storm of replacements is held at `at_most` in `window`, over all terms: each orchestrator says in its health report
-//! what it ordered ([`Replacer::ordered_lately`]), and every agent of the role [heeds](Replacer::heed) it, also long before
-//! it leads itself. There a node reads, too, that it is to make way: one whose server works is drained before it is ended.
+//! Replacements are limited to `max_replacements` per `window`, across all terms. Each orchestrator lists its requests
+//! in its health report ([`Replacer::recent_requests`]), and every agent of the role
+//! [records](Replacer::record_peer_requests) them in case it becomes the leader. The same list tells a node that it is
+//! being replaced, so that it can drain first if its server still works.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,11 +35,11 @@ use crate::{Assessed, Member, Note};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplaceSettings {
-    /// A verdict must stand for so long; 5 s.
+    /// How long a reason for replacement must persist before the orchestrator acts. The default is 5 s.
     pub settle: Duration,
-    /// An instance whose agent has not spoken by then never will; 5 min.
+    /// An instance whose agent has not joined within this time is replaced. The default is 5 minutes.
     pub boot_deadline: Duration,
-    /// Replacements begun in `window`, at most; 3 in 10 min.
+    /// The maximum number of replacements started within `window`. The default is 3 in 10 minutes.
     pub at_most: u32,
     pub window: Duration,
 }
@@ -53,15 +55,15 @@ impl Default for ReplaceSettings {
     }
 }
 
-/// Why a machine is to be replaced.
+/// The reason why a machine must be replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplaceReason {
-    /// Silent, as another node confirms.
+    /// The node stopped responding, and another node has confirmed it.
     Dead { node: NodeId },
-    /// Its agent has tried what it can. `serves`: who reads there still gets frames, or recordings that are to be kept are there
-    /// only, so it is drained before it is ended.
+    /// The agent has exhausted its recovery attempts. If `serves` is true, the node is drained first, because its
+    /// readers still receive frames or it holds recordings that have not been archived.
     Hopeless { node: NodeId, ills: Vec<Ill>, serves: bool },
-    /// It runs, and no agent speaks for it.
+    /// The instance is running, but its agent has not joined the fleet.
     NeverJoined { seconds: u64 },
 }
 
@@ -80,57 +82,58 @@ impl std::fmt::Display for ReplaceReason {
                 let first = if *serves { ", and is drained first" } else { "" };
                 write!(f, "{node} asks to be replaced ({}){first}", ills.join(", "))
             }
-            Self::NeverJoined { seconds } => write!(f, "no agent speaks for it {seconds} s after its launch"),
+            Self::NeverJoined { seconds } => write!(f, "no agent has joined {seconds} s after its launch"),
         }
     }
 }
 
-/// Why one that should be replaced is not, yet.
+/// The reason why a replacement is postponed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Postponed {
-    /// Too many were replaced lately.
-    #[error("{lately} were replaced lately, {at_most} may be")]
+    /// The limit on recent replacements has been reached.
+    #[error("{lately} instances were replaced recently, and the limit is {at_most}")]
     Storm { lately: u32, at_most: u32 },
-    /// So many look dead at once that it may be the network.
-    #[error("{dead} of {of} look dead: the network is doubted, not the nodes")]
+    /// So many nodes appear dead that the cause may be a network partition.
+    #[error("{dead} of {of} nodes appear dead, which suggests a network partition")]
     HalfDead { dead: u32, of: u32 },
-    /// This node hears no other one of the whole fleet: it is the one that is cut off.
-    #[error("no other node is heard: this one is doubted, not the others")]
+    /// This node cannot reach any other node, so it is probably the one that is isolated.
+    #[error("no other node is reachable, so this node may be the one that is isolated")]
     Alone,
-    /// The cloud keeps it.
-    #[error("the cloud protects it")]
+    /// The cloud protects the instance from termination.
+    #[error("the cloud protects it from termination")]
     Protected,
-    /// An operator does.
-    #[error("an operator protects it; `mtxfleet unprotect` ends that")]
+    /// An operator has protected the node.
+    #[error("an operator has protected it; run `mtxfleet unprotect` to allow replacement")]
     ProtectedNode,
-    /// It never said which instance it is.
-    #[error("it never said which instance it is; set node.instance")]
+    /// The node never reported its instance ID.
+    #[error("it never reported its instance ID; set node.instance")]
     NoInstance,
-    /// It may be the machine of this node, which does not say which instance it is.
-    #[error("it may be the machine of {node}, which does not say which instance it is (node.instance)")]
+    /// The instance may belong to `node`, which does not report its instance ID.
+    #[error("it may be the machine of {node}, which does not report its instance ID; set node.instance")]
     MayBelongTo { node: NodeId },
-    /// No complete listing of the group is there.
-    #[error("the cloud has not listed its group")]
+    /// No complete listing of the group is available.
+    #[error("no listing of the cloud group is available")]
     NoListing,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Replacements {
-    /// Instances that others are to take the place of, again and again until the group no longer counts them.
+    /// The instances to replace. Each stays in this map until the group no longer counts it.
     pub replace: BTreeMap<InstanceId, ReplaceReason>,
-    /// By instance, or by node where none is known.
+    /// The postponed replacements, keyed by instance ID, or by node ID if the instance is unknown.
     pub held: BTreeMap<String, (ReplaceReason, Postponed)>,
-    /// Live members of the role whose instance the group does not list: nobody pays attention to them but they run.
+    /// Live members of the role whose instance is not in the group. They keep running, but the group does not manage
+    /// them.
     pub strays: BTreeSet<NodeId>,
 }
 
 impl Replacements {
-    /// Instances to end now: of those to be replaced, the ones that serve nobody.
+    /// Returns the instances that can be terminated now because they need no drain first.
     pub fn to_end(&self) -> BTreeSet<InstanceId> {
         self.replace.iter().filter(|(_, reason)| !reason.drains_first()).map(|(instance, _)| instance.clone()).collect()
     }
 
-    /// For the decision log; `leaderless`: of a role that has no node left.
+    /// Returns notes for the decision log. `leaderless` is the role, if it has no nodes left.
     pub fn notes(&self, leaderless: Option<Role>) -> Vec<Note> {
         let replaced = |(instance, why): (&InstanceId, &ReplaceReason)| Note::Replaced {
             instance: instance.clone(),
@@ -148,18 +151,21 @@ impl Replacements {
     }
 }
 
-/// Remembers since when, and what was ordered lately.
+/// Decides on replacements. It tracks how long each reason has persisted and which replacements were requested
+/// recently.
 #[derive(Debug)]
 pub struct Replacer {
     settings: ReplaceSettings,
     since: BTreeMap<String, Mono>,
-    /// Orders of this node, and when.
+    /// The replacements that this node requested, with the time of each request.
     ordered: BTreeMap<InstanceId, Mono>,
-    /// Orders of its predecessors, and until when they count.
+    /// The replacements that other orchestrators requested, with the time until which each counts against the limit.
     heeded: BTreeMap<InstanceId, Mono>,
-    /// Machines that an operator wants to keep: they may be off for longer than gossip remembers their nodes.
+    /// The instances that an operator has protected. They are remembered here because a machine can be powered off for
+    /// longer than gossip remembers its node.
     kept: BTreeSet<InstanceId>,
-    /// Whoever is silent is dead: whoever asks knows that it is not the network.
+    /// Whether to treat every unresponsive node as dead. The caller sets this when it knows that the network is not
+    /// partitioned.
     pub trusts_network: bool,
 }
 
@@ -169,7 +175,7 @@ impl Replacer {
         Self { settings, since, ordered, heeded, kept, trusts_network: false }
     }
 
-    /// Takes note of which machines are to be kept. To be called all the time, as [`Replacer::heed`].
+    /// Records which instances are protected. Call this on every update, even while this node is not the leader.
     pub fn note_kept<'a>(&mut self, members: impl Iterator<Item = &'a Member>) {
         for member in members {
             let (Some(instance), Some(load)) = (member.instance(), &member.peer.load) else { continue };
@@ -181,10 +187,11 @@ impl Replacer {
         }
     }
 
-    /// Takes note of what other orchestrators of the role say that they ordered, the dead ones' last words among them. To be
-    /// called all the time: what is heard first decides until when it counts, on the clock of this node alone.
+    /// Records the replacements that other orchestrators of the role have reported, including dead ones. Call this on
+    /// every update. The first report of a replacement fixes its expiry on this node's clock.
     ///
-    /// Each report comes with the time at which it was new here: last words stay in gossip as they are, and must not count anew.
+    /// Each report is paired with the time when this node first received it, because a dead node's last report stays in
+    /// gossip unchanged and must not be counted again.
     pub fn heed<'a>(&mut self, now: Mono, reports: impl IntoIterator<Item = (Mono, &'a [Replaced])>) {
         self.heeded.retain(|_, until| *until > now);
         for (heard, report) in reports {
@@ -197,7 +204,8 @@ impl Replacer {
         }
     }
 
-    /// What this node ordered itself, for its report. What it heeded is not said again, or it would never be forgotten.
+    /// Returns this node's own recent requests, for its health report. Requests from other nodes are not repeated, or
+    /// they would never expire.
     pub fn ordered_lately(&self, now: Mono) -> Vec<Replaced> {
         let recent = self.ordered.iter().filter(|(_, ordered)| now.since(**ordered) < self.settings.window);
         let say = |(instance, ordered): (&InstanceId, &Mono)| Replaced {
@@ -207,7 +215,8 @@ impl Replacer {
         recent.map(say).collect()
     }
 
-    /// `members` are all of the fleet, this node among them; `group` is the newest complete listing, if there is one.
+    /// Decides which instances to replace. `members` is the whole fleet including this node, and `group` is the newest
+    /// complete listing, if any.
     pub fn judge(&mut self, now: Mono, role: Role, members: &[Assessed<'_>], group: Option<&Group>) -> Replacements {
         let mut verdict = Replacements::default();
         let mine: Vec<Assessed<'_>> = members.iter().copied().filter(|seen| seen.member.is_of(role)).collect();
@@ -222,7 +231,7 @@ impl Replacer {
             let never_joined = self.never_joined(members, group);
             let unsaid = without_known_instance(&mine, group);
             unheard = never_joined.iter().filter(|instance| !self.is_ordered(&instance.id)).count();
-            // As many of these are machines of nodes that are heard.
+            // Each live node with an unknown instance ID accounts for one of these instances.
             unheard = unheard.saturating_sub(unsaid.len());
             without_instance = unsaid.first().map(|node| Postponed::MayBelongTo { node: (*node).clone() });
             wanted.extend(never_joined.into_iter().map(|instance| {
@@ -240,7 +249,7 @@ impl Replacer {
         };
         self.ordered.retain(|_, ordered| now.since(*ordered) < self.settings.window);
         self.heeded.retain(|_, until| *until > now);
-        // Nobody is drained whom the cloud would not end then.
+        // Do not drain a node if the cloud would then refuse to terminate it.
         let ends_none = group.is_some_and(|group| group.keeps.is_some());
         let is_kept = |instance: &Instance, why: &ReplaceReason| instance.protected || ends_none && why.drains_first();
         for (target, reason) in wanted {
@@ -251,9 +260,9 @@ impl Replacer {
                 Target::Instance(Instance { id, .. }) => {
                     let doubted = match reason {
                         ReplaceReason::NeverJoined { .. } => without_instance.clone().or_else(|| doubt.clone()),
-                        // Who is not heard may be cut off.
+                        // An unresponsive node may only be partitioned.
                         ReplaceReason::Dead { .. } => doubt.clone(),
-                        // One that speaks for itself is not.
+                        // A node that asks for replacement itself is evidently reachable.
                         ReplaceReason::Hopeless { .. } => None,
                     };
                     doubted.or_else(|| self.storm(&id)).map_or(Ok(id), Err)
@@ -272,7 +281,7 @@ impl Replacer {
         verdict
     }
 
-    /// Those that had their time.
+    /// Returns the running instances whose agent has not joined by the boot deadline.
     fn never_joined<'a>(&self, members: &[Assessed<'_>], group: &'a Group) -> Vec<&'a Instance> {
         let spoken_for = |instance: &Instance| {
             let speaks = |seen: &Assessed<'_>| {
@@ -289,15 +298,17 @@ impl Replacer {
         group.instances.iter().filter(late).collect()
     }
 
-    /// Keeps those that were wanted for long enough.
+    /// Keeps only the targets that have needed replacement for at least the `settle` time.
     fn settle(&mut self, now: Mono, wanted: &mut Vec<(Target, ReplaceReason)>) {
         self.since = since_when(&self.since, now, wanted.iter().map(|(target, _)| target.name()));
         wanted.retain(|(target, _)| now.since(self.since[&target.name()]) >= self.settings.settle);
     }
 
-    /// `unheard`: instances that nobody speaks for.
+    /// Returns a reason to postpone if the cluster looks partitioned. `without_agent` is the number of instances that
+    /// have no agent.
     fn doubt(&self, mine: &[Assessed<'_>], group: Option<&Group>, unheard: usize) -> Option<Postponed> {
-        // One that was replaced already is dead beyond doubt, and says nothing about the others; nor does one that left before.
+        // Exclude nodes that are already being replaced or had left service. Their absence is no evidence of a
+        // partition.
         let counts = |seen: &&Assessed<'_>| match (seen.instance(), group) {
             _ if seen.member.is_in(NodeState::Offline) => false,
             (Some(instance), Some(group)) => {
@@ -313,17 +324,18 @@ impl Replacer {
     fn storm(&self, instance: &InstanceId) -> Option<Postponed> {
         let at_most = self.settings.at_most;
         let lately = (self.ordered.len() + self.heeded.len()) as u32;
-        // Those that were ordered already are ordered again until they are gone, also by a successor.
+        // The limit does not apply to replacements that are already in progress. This node or its successor repeats
+        // them until the instance is gone.
         (!self.is_ordered(instance) && lately >= at_most).then_some(Postponed::Storm { lately, at_most })
     }
 
-    /// By whichever orchestrator.
+    /// Whether any orchestrator has recently requested this instance's replacement.
     fn is_ordered(&self, instance: &InstanceId) -> bool {
         self.ordered.contains_key(instance) || self.heeded.contains_key(instance)
     }
 }
 
-/// A node of the other role lives on the same machine.
+/// Whether another live node runs on the same machine.
 fn has_neighbour(seen: &Assessed<'_>, members: &[Assessed<'_>]) -> bool {
     let is_there = |other: &Assessed<'_>| {
         other.node() != seen.node() && other.instance() == seen.instance() && other.liveness == Liveness::Alive
@@ -331,11 +343,11 @@ fn has_neighbour(seen: &Assessed<'_>, members: &[Assessed<'_>]) -> bool {
     seen.instance().is_some() && members.iter().any(|other| is_there(other) && !other.member.has_left())
 }
 
-/// What is to be ended.
+/// The subject of a replacement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Target {
     Instance(Instance),
-    /// Nothing: why it stays.
+    /// A node that cannot be replaced, with the reason.
     Kept(NodeId, Postponed),
 }
 
@@ -348,7 +360,7 @@ impl Target {
     }
 }
 
-/// `None`: its instance is gone, or on its way out: the group has seen to it.
+/// Finds the member's instance. Returns `None` if the instance is already terminating or gone.
 fn target(seen: &Assessed<'_>, group: Option<&Group>) -> Option<Target> {
     let (node, id) = (seen.node(), seen.instance());
     let kept = |why| Some(Target::Kept(node.clone(), why));
@@ -365,7 +377,8 @@ fn target(seen: &Assessed<'_>, group: Option<&Group>) -> Option<Target> {
     }
 }
 
-/// Nodes that live on an instance of the group, perhaps, and neither they nor the cloud say on which.
+/// Returns the nodes that may run on one of the group's instances, but whose instance neither they nor the cloud
+/// report.
 fn without_known_instance<'a>(mine: &[Assessed<'a>], group: &Group) -> Vec<&'a NodeId> {
     let is_unsaid = |seen: &&Assessed<'_>| {
         let is_listed = group.instances.iter().any(|instance| instance.node.as_ref() == Some(seen.node()));
@@ -374,7 +387,8 @@ fn without_known_instance<'a>(mine: &[Assessed<'a>], group: &Group) -> Vec<&'a N
     mine.iter().filter(is_unsaid).map(Assessed::node).collect()
 }
 
-/// A node that is offline was drained, and ends itself, unless it asks to be replaced: that stands after its death.
+/// Returns the reason to replace a member, if any. A drained node terminates itself and is not replaced, unless it
+/// asked for replacement. That request remains valid after the node dies.
 fn ails(seen: &Assessed<'_>) -> Option<ReplaceReason> {
     let drained = seen.member.is_in(NodeState::Offline);
     let hopeless = seen.member.health().filter(|health| health.hopeless);

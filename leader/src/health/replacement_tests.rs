@@ -55,7 +55,7 @@ fn group(names: &[&str]) -> Group {
     }
 }
 
-/// Judged at once, and again when it has settled.
+/// Evaluates twice, 5 s apart, so that the settle time has passed.
 fn judge(replacer: &mut Replacer, second: u64, members: &[Member], group: Option<&Group>) -> Replacements {
     let at = |seconds| Mono(Duration::from_secs(seconds));
     replacer.judge(at(second), Role::Distribution, &seen(members), group);
@@ -90,7 +90,7 @@ fn a_dead_node_is_replaced_once_that_has_settled_and_on_and_on_until_its_instanc
     assert_eq!(replacer.judge(at(0), Role::Distribution, &seen(&members), Some(&all)), Replacements::default());
     let verdict = replacer.judge(at(5), Role::Distribution, &seen(&members), Some(&all));
     assert_eq!(verdict.replace[&instance_id("d")], ReplaceReason::Dead { node: id("d") });
-    assert_eq!(replaced(&replacer.judge(at(6), Role::Distribution, &seen(&members), Some(&all))), ["i-d"], "absolute");
+    assert_eq!(replaced(&replacer.judge(at(6), Role::Distribution, &seen(&members), Some(&all))), ["i-d"], "the request is repeated");
     let gone = group(&["a", "b", "c"]);
     assert_eq!(replacer.judge(at(7), Role::Distribution, &seen(&members), Some(&gone)), Replacements::default());
     let mut ending = all;
@@ -118,7 +118,7 @@ fn a_node_that_stalls_and_comes_back_is_not_replaced_nor_is_a_suspect() {
     assert_eq!(
         replacer.judge(at, Role::Distribution, &seen(&again), Some(&all)),
         Replacements::default(),
-        "from the beginning"
+        "the settle time restarts"
     );
 }
 
@@ -132,7 +132,7 @@ fn when_half_looks_dead_the_network_is_doubted() {
     let suspected = taken_for(Liveness::Suspect, member("d"));
     let members = [member("a"), member("b"), dead("c"), suspected];
     assert_eq!(replaced(&judge(&mut replacer(), 0, &members, Some(&all))), [] as [&str; 0], "suspects count too");
-    // One of two is half, and all that is left can still replace it, while it hears anybody.
+    // One dead node out of two is replaced, provided that the survivor can reach some other node.
     let verdict = judge(&mut replacer(), 0, &[member("a"), dead("b"), ingestion("i")], Some(&group(&["a", "b"])));
     assert_eq!(replaced(&verdict), ["i-b"]);
 }
@@ -186,21 +186,21 @@ fn a_successor_goes_on_counting_where_its_predecessor_stopped() {
     let said = first.ordered_lately(at(105));
     assert_eq!(said[0], Replaced { instance: instance_id("f"), seconds_ago: 100 });
 
-    // Another machine, whose clock says something else.
+    // The successor runs on another machine with a different clock.
     let mut second = replacer();
     second.heed(at(5_000), [(at(5_000), said.as_slice())]);
     let verdict = judge(&mut second, 5_000, &members, Some(&all));
-    assert_eq!(replaced(&verdict), ["i-f", "i-g", "i-h"], "what was begun is finished");
+    assert_eq!(replaced(&verdict), ["i-f", "i-g", "i-h"], "replacements in progress are completed");
     assert_eq!(verdict.held["i-i"].1, Postponed::Storm { lately: 3, at_most: 3 });
-    assert_eq!(second.ordered_lately(at(5_005)), [], "what was heard is not said again");
-    // Its last words stay in gossip as they were.
+    assert_eq!(second.ordered_lately(at(5_005)), [], "inherited requests are not reported again");
+    // The predecessor's last report stays in gossip unchanged.
     second.heed(at(5_400), [(at(5_000), said.as_slice())]);
     let rest = group(&["a", "b", "c", "d", "e", "i"]);
     assert_eq!(replaced(&judge(&mut second, 5_490, &members, Some(&rest))), [] as [&str; 0]);
     second.heed(at(5_501), [(at(5_000), said.as_slice())]);
-    assert_eq!(replaced(&judge(&mut second, 5_501, &members, Some(&rest))), ["i-i"], "500 s were left of ten minutes");
+    assert_eq!(replaced(&judge(&mut second, 5_501, &members, Some(&rest))), ["i-i"], "500 s of the ten-minute window remained");
     assert_eq!(second.ordered_lately(at(5_506)).len(), 1);
-    assert_eq!(replaced(&judge(&mut replacer(), 0, &members, Some(&rest))), ["i-i"], "who hears nothing begins anew");
+    assert_eq!(replaced(&judge(&mut replacer(), 0, &members, Some(&rest))), ["i-i"], "a replacer without reports starts from zero");
 }
 
 #[test]
@@ -220,12 +220,12 @@ fn an_instance_that_no_agent_speaks_for_is_replaced_after_its_boot_deadline() {
     let verdict = judge(&mut replacer(), 0, &members, Some(&all));
     assert_eq!(verdict.replace[&instance_id("x")], ReplaceReason::NeverJoined { seconds: 300 });
     all.instances[2].state = InstanceState::Launching;
-    assert_eq!(judge(&mut replacer(), 0, &members, Some(&all)), Replacements::default(), "the cloud is still at it");
+    assert_eq!(judge(&mut replacer(), 0, &members, Some(&all)), Replacements::default(), "the instance is still launching");
     all.instances[2] = Instance { age: None, ..instance("x", 0) };
     assert_eq!(
         judge(&mut replacer(), 0, &members, Some(&all)),
         Replacements::default(),
-        "its age is unknown, not great"
+        "an unknown age does not count as overdue"
     );
 }
 
@@ -242,7 +242,7 @@ fn an_instance_that_may_be_that_of_a_node_that_does_not_say_so_is_left_alone() {
     assert_eq!(replaced(&verdict), Vec::<&str>::new());
     assert_eq!(verdict.held["i-c"].1, Postponed::MayBelongTo { node: id("c") });
 
-    // The cloud ties it to its instance: another that nobody speaks for is an orphan.
+    // Once the cloud links the node to its instance, another instance without an agent is an orphan.
     group.instances[2].node = Some(id("c"));
     group.instances.push(instance("mute", 10_000));
     judge(&mut replacer, 61, &members, Some(&group));
@@ -278,7 +278,7 @@ fn what_the_cloud_protects_or_cannot_be_found_there_is_held_with_the_reason() {
     nameless.peer.facts.as_mut().expect("set").instance = None;
     let verdict = judge(&mut replacer(), 0, &[member("a"), member("b"), nameless.clone()], Some(&all));
     assert_eq!(verdict.held["c"].1, Postponed::NoInstance);
-    // The cloud may know its node.
+    // The cloud may know which node runs on the instance.
     all.instances[2] = Instance { node: Some(id("c")), ..instance("c", 10_000) };
     assert_eq!(replaced(&judge(&mut replacer(), 0, &[member("a"), member("b"), nameless], Some(&all))), ["i-c"]);
 }
@@ -296,7 +296,7 @@ fn one_whose_server_works_is_ended_once_it_is_drained() {
     assert_eq!(verdict.to_end(), BTreeSet::from([instance_id("c")]));
     full.liveness = Liveness::Dead;
     let verdict = judge(&mut self::replacer(), 10, &[member("a"), member("b"), full], Some(&all));
-    assert_eq!(verdict.to_end(), BTreeSet::from([instance_id("c")]), "its agent died before it was ended");
+    assert_eq!(verdict.to_end(), BTreeSet::from([instance_id("c")]), "the agent died before the instance was terminated");
     let keeps = Group { keeps: Some("it is suspended".into()), ..all.clone() };
     let verdict = judge(&mut replacer, 15, &[member("a"), member("b"), hopeless("c")], Some(&keeps));
     assert_eq!((verdict.replace.len(), &verdict.held["i-c"].1), (0, &Postponed::Protected));
@@ -324,7 +324,7 @@ fn a_machine_that_is_kept_may_be_off_for_longer_than_its_node_is_known() {
     let mut replacer = replacer();
     replacer.note_kept([&kept].into_iter());
     assert_eq!(replaced(&judge(&mut replacer, 0, &left, Some(&all))), [""; 0]);
-    // It was back, and in service.
+    // The node returned to service and is no longer protected.
     replacer.note_kept([&member("c")].into_iter());
     assert_eq!(replaced(&judge(&mut replacer, 1_000, &left, Some(&all))), ["i-c"]);
 }
@@ -336,7 +336,7 @@ fn a_drained_node_and_one_of_the_other_role_are_none_of_it() {
     drained.peer.load.as_mut().expect("set").state = NodeState::Offline;
     assert_eq!(judge(&mut replacer(), 0, &[member("a"), member("b"), drained.clone()], Some(&all)).replace.len(), 0);
     let beside_it = judge(&mut replacer(), 0, &[member("a"), ingestion("i"), dead("b"), drained], Some(&all));
-    assert_eq!(replaced(&beside_it), ["i-b"], "one that left before is no sign of a broken network");
+    assert_eq!(replaced(&beside_it), ["i-b"], "a drained node is no evidence of a partition");
     let mut other = dead("c");
     other.peer.facts.as_mut().expect("set").role = Role::Ingestion;
     assert_eq!(judge(&mut replacer(), 0, &[member("a"), member("b"), other], Some(&all)).replace.len(), 0);
@@ -352,8 +352,8 @@ fn a_broken_network_is_told_from_a_broken_server() {
     members[0].peer.load.as_mut().expect("set").health.as_mut().expect("set").unreachable = vec![id("c")];
     assert_eq!(told(&members), [format!("c by {:?}", [id("a")])]);
     members[2].peer.load.as_mut().expect("set").health.as_mut().expect("set").ills = vec![Ill::Rtsp];
-    assert_eq!(told(&members), [] as [&str; 0], "it is its server");
+    assert_eq!(told(&members), [] as [&str; 0], "the node's own server has failed");
     members[0].liveness = Liveness::Dead;
     members[2] = member("c");
-    assert_eq!(told(&members), [] as [&str; 0], "the word of the dead");
+    assert_eq!(told(&members), [] as [&str; 0], "reports from dead nodes are ignored");
 }

@@ -18,8 +18,8 @@ fn loads(placed: &BTreeMap<StreamName, NodeId>) -> BTreeMap<&NodeId, usize> {
     loads
 }
 
-/// Moves when every `step`-th of the nodes goes (or comes, which is the same two sets), over what these nodes had: 1.0 is
-/// 1/N, without the chance of which nodes were looked at.
+/// Removes every `step`-th node in turn. Returns the total number of moved cameras and the total that the removed nodes
+/// had. A ratio of 1.0 means that only the unavoidable 1/N moved. Adding a node gives the same result.
 fn share_moved(cameras: &[StreamName], nodes: &BTreeSet<NodeId>, step: usize) -> (f64, f64) {
     let mut placer = Placer::new(cameras);
     let all = placer.place(nodes);
@@ -66,8 +66,8 @@ proptest! {
     ) {
         let (cameras, nodes) = (cameras(takers * per_node, seed), nodes(takers, seed));
         let (moves, had) = share_moved(&cameras, &nodes, 1);
-        prop_assert!((had - cameras.len() as f64).abs() < 0.5, "each camera is somewhere");
-        // One fleet is not the mean over fleets: so many more for each node where a node has only a few.
+        prop_assert!((had - cameras.len() as f64).abs() < 0.5, "every camera is placed");
+        // A single fleet can deviate from the mean, so allow three extra moves per node.
         let most = 1.1 * had + 3.0 * takers as f64;
         prop_assert!(moves <= most, "{moves} moves of {per_node} a node, {takers} nodes");
     }
@@ -95,13 +95,13 @@ proptest! {
     }
 }
 
-/// The figure itself, averaged over fleets and over which node it is that comes or goes.
+/// Checks the documented bound of 1.1/N, averaged over fleets and over the node that joins or leaves.
 #[test]
 fn cameras_moved_are_at_most_eleven_tenths_of_one_nodes_share() {
     let small = [(2, 5), (3, 5), (5, 5), (10, 5), (2, 8), (3, 8), (5, 8), (10, 8)];
     let large = [(2, 20), (5, 20), (10, 20), (20, 20), (50, 20), (10, 50), (50, 50), (10, 200), (50, 200)];
     for (takers, per_node) in small.into_iter().chain(large) {
-        // Few cameras are soon placed, and need many fleets for a mean.
+        // Small inventories are quick to place and need more fleets for a stable mean.
         let fleets = (8_000 / (takers * per_node)).clamp(2, 100) as u32;
         let runs = (0..fleets)
             .map(|seed| share_moved(&cameras(takers * per_node, seed), &nodes(takers, seed), takers.div_ceil(10)));
@@ -125,7 +125,7 @@ fn one_camera_more_moves_about_one_other_on_average() {
             }
         }
     }
-    assert!(moves < 2 * times, "{moves} others moved, {times} times one camera came");
+    assert!(moves < 2 * times, "{moves} other cameras moved in {times} additions");
 }
 
 #[test]

@@ -1,12 +1,13 @@
-//! The cheapest that could be done by one who knows the future, with the same lead and the same drain.
+//! The lower bound on cost in a simulation. It is the cost of an autoscaler that knows the future but has the same lead
+//! and drain times as the others.
 
 use super::{Outcome, Trace, World};
 
-/// Never over capacity, at the least cost.
+/// Computes the cheapest schedule that is never over capacity.
 ///
-/// Nodes are taken as layers: the n-th is needed whenever the load needs n or more. A layer's gap is bridged where that
-/// is cheaper than a drain and a launch, which is a choice of each gap by itself, so the sum is the least there is.
-/// What is above the range's most is no better off here than elsewhere.
+/// Each node is treated as a layer, and layer n is needed whenever the load needs at least n nodes. A layer stays up
+/// through a gap if that is cheaper than a drain followed by a launch. Gaps are independent, so the total is optimal.
+/// Load above the maximum size is over capacity here too.
 pub fn run(trace: &Trace, world: &World) -> Outcome {
     let step = trace.step.as_secs_f64();
     let steps = |time: std::time::Duration| (time.as_secs_f64() / step).ceil() as usize;
@@ -20,7 +21,7 @@ pub fn run(trace: &Trace, world: &World) -> Outcome {
         for stretch in needed.chunk_by(|a, b| (*a < layer) == (*b < layer)) {
             let begin = end;
             end += stretch.len();
-            // Those there at the beginning are given to every rule.
+            // Nodes that are needed from the first step are free to launch, as they are for every autoscaler.
             let (was_needed, will_be_needed) = (begin > 0, end < needed.len());
             let is_bridged = was_needed && will_be_needed && stretch.len() <= lead + drain;
             if stretch[0] >= layer || is_bridged {

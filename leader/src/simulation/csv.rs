@@ -1,14 +1,14 @@
-//! A trace from what an operator measured: a table of the whole cluster's load over time, as dashboards and spreadsheets
-//! write it.
+//! Reads a load trace from a CSV export of a dashboard or spreadsheet. The file holds the whole cluster's load over
+//! time.
 //!
-//! | what | read as |
+//! | Input | Handling |
 //! |---|---|
-//! | UTF-8 or UTF-16, any line ends; commas, semicolons or tabs between the cells, with quotes or without | the same table ([`table`]) |
-//! | `1,234.5`, `1.234,5`, `1 234,5` | the same figure, where the file shows which mark is which ([`number`]) |
-//! | seconds, milliseconds, `2026-01-05 10:00:00`, `05.01.2026 10:00` | the same time ([`time`]) |
-//! | titles, units and blank rows, columns without figures | nothing |
+//! | UTF-8 or UTF-16, any line endings, commas, semicolons or tabs as separators, optional quotes | all accepted ([`table`]) |
+//! | `1,234.5`, `1.234,5`, `1 234,5` | accepted if the file shows which mark is the decimal separator ([`number`]) |
+//! | seconds, milliseconds, `2026-01-05 10:00:00`, `05.01.2026 10:00` | all accepted ([`time`]) |
+//! | titles, units and blank rows, columns without numbers | ignored |
 //!
-//! What can be read in two ways is refused, with its line and what to write.
+//! Ambiguous input is rejected with its line number and a suggested fix.
 
 mod number;
 mod table;
@@ -23,64 +23,65 @@ use self::number::Numbers;
 use self::table::{Row, Table};
 use super::trace::{Column, MONDAY, STEP, Series, Trace};
 
-/// A year, so that a wrong column cannot take all memory.
+/// The maximum trace length, which is one year. It prevents a misread time column from exhausting memory.
 const MOST_STEPS: usize = 366 * 24 * 720;
 
-/// Seconds that are more than this are taken for Unix time.
+/// Times of at least this many seconds are interpreted as Unix time.
 const UNIX: f64 = 1e9;
 
-/// Why a CSV is no trace.
+/// The reason why a CSV file cannot be read as a trace.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TraceError {
-    #[error("line {line}: {text:?} is not a time and a figure for each column; write for example \"60,120\"")]
+    #[error("line {line}: expected a time and one number per column, such as \"60,120\", but found {text:?}")]
     NotNumbers { line: usize, text: String },
-    #[error("line {line}: the mark in {text:?} can stand before thousands or decimals; write {fix}")]
+    #[error("line {line}: {text:?} is ambiguous because its separator could mark thousands or decimals; write {fix}")]
     TwoFigures { line: usize, text: String, fix: String },
-    #[error("line {line}: {text:?} can be two days; write the year first, such as 2026-01-31 14:00, or seconds")]
+    #[error("line {line}: the date {text:?} is ambiguous; write the year first, such as 2026-01-31 14:00, or use seconds")]
     TwoDays { line: usize, text: String },
-    #[error("line {line}: its time is not later than the one before; sort the lines by time")]
+    #[error("line {line}: the time is not later than on the previous line; sort the lines by time")]
     NotLater { line: usize },
     #[error(
-        "the heading's {0:?} is no column; after the time there can be readers (or viewers, cameras), bandwidth (or \
-         outbound, inbound), cpu: rename it, or take the column away"
+        "unknown column {0:?}; the supported columns are time, readers (or viewers, cameras), bandwidth (or \
+         outbound, inbound) and cpu; rename or remove the column"
     )]
     UnknownColumn(String),
-    #[error("the heading names no column of times; call it \"time\"")]
+    #[error("the header has no time column; name one \"time\"")]
     NoTime,
-    #[error("column {0} is there twice")]
+    #[error("column {0} appears twice")]
     Twice(Column),
-    #[error("column {0} has no figure at all")]
+    #[error("column {0} has no values")]
     Empty(Column),
-    #[error("there is no column of readers or cameras")]
+    #[error("there is no readers or cameras column")]
     NoReaders,
-    #[error("a trace needs two lines at least")]
+    #[error("a trace needs at least two lines")]
     TooShort,
     #[error(
-        "its times are less than a second apart; they are seconds, milliseconds since 1970, or such as 2026-01-31 14:00"
+        "the times are less than a second apart; use seconds, milliseconds since 1970, or dates such as \
+         2026-01-31 14:00"
     )]
     TooClose,
-    #[error("longer than a year; the first column is seconds")]
+    #[error("the trace is longer than a year; check that the first column is in seconds")]
     TooLong,
 }
 
-/// A time in seconds, and the figures of that line.
+/// One line's time in seconds, and its values.
 type Measured = (f64, Vec<Option<f64>>);
 
 impl Trace {
-    /// [`Trace::from_csv`] of a file, in whatever encoding it was saved.
+    /// Decodes a file in any supported encoding and parses it with [`Trace::from_csv`].
     ///
     /// # Errors
-    /// The same.
+    /// Returns the same errors as [`Trace::from_csv`].
     pub fn from_csv_file(bytes: &[u8]) -> Result<Self, TraceError> {
         Self::from_csv(&table::decoded(bytes))
     }
 
-    /// Lines of `TIME,READERS,BANDWIDTH,CPU`, times rising, the last two columns if they are there; a heading names the
-    /// columns in another order. Between two lines a figure goes straight from one to the other. A blank is unknown until
-    /// the next line: the world goes on, those who decide do not see it.
+    /// Parses lines of `TIME,READERS,BANDWIDTH,CPU` with increasing times. The last two columns are optional, and a
+    /// header can change the column order. Values are interpolated linearly between lines. A blank value is hidden from
+    /// the autoscaler until the next line, but the simulated load continues.
     ///
     /// # Errors
-    /// The first thing that cannot be read.
+    /// Returns the first error in the file.
     pub fn from_csv(text: &str) -> Result<Self, TraceError> {
         let table = Table::read(text);
         let layout = Layout::of(&table)?;
@@ -111,13 +112,13 @@ fn after(start: UnixMillis, seconds: f64) -> UnixMillis {
     UnixMillis(start.0 + Duration::try_from_secs_f64(seconds).unwrap_or_default().as_millis() as u64)
 }
 
-/// What stands where in a table.
+/// The positions of the columns and of the first data row.
 struct Layout {
-    /// The cell that has the time.
+    /// The index of the time column.
     time: usize,
-    /// The cells that have figures, and of what.
+    /// The index and meaning of each value column.
     columns: Vec<(usize, Column)>,
-    /// The first row with figures.
+    /// The index of the first data row.
     first: usize,
 }
 
@@ -125,14 +126,14 @@ impl Layout {
     fn of(table: &Table) -> Result<Self, TraceError> {
         let rows = &table.rows;
         if let Some(heading) = rows.iter().position(|row| row.cells.iter().any(|cell| named(cell).is_some())) {
-            // Units may stand below the names.
+            // Skip any rows of units below the header.
             let has_digits = |row: &Row| row.cells.iter().any(|cell| cell.contains(|c: char| c.is_ascii_digit()));
             let first = heading + 1 + rows[heading + 1..].iter().take_while(|row| !has_digits(row)).count();
             return Self::by_names(&rows[heading].cells, &rows[first..], first);
         }
         let is_measured = |row: &Row| row.cells.len() > 1 && time::is_time(&row.cells[0]);
         let first = rows.iter().position(is_measured).unwrap_or(rows.len());
-        // What stands alone in its row is a title.
+        // A row with only one non-empty cell is a title.
         let is_heading = |row: &&Row| row.cells.iter().filter(|cell| !cell.is_empty()).count() > 1;
         let heading = rows[..first].iter().rfind(is_heading);
         if let Some(row) = heading.filter(|row| row.cells[1..].iter().any(|cell| cell.parse::<f64>().is_ok())) {
@@ -141,7 +142,7 @@ impl Layout {
         let width = rows.get(first).map_or(0, |row| row.cells.len());
         let figures: Vec<usize> = (1..width).filter(|at| has_figures(&rows[first..], *at)).collect();
         let columns = match (heading, &figures[..]) {
-            // Whatever a dashboard calls its only column, it is the load.
+            // A single value column is the load, whatever the dashboard has named it.
             (Some(_), [only]) => vec![(*only, Column::Readers)],
             (Some(row), _) => return Err(unknown(row.cells.get(1))),
             (None, figures) => (1..=figures.last().map_or(1, |last| *last)).zip(Column::ALL).collect(),
@@ -197,7 +198,7 @@ impl Layout {
         Ok(measured)
     }
 
-    /// It has a figure behind the last column that others have.
+    /// Whether the row has a number beyond the last known column.
     fn has_more(&self, row: &Row) -> bool {
         let last = self.columns.iter().map(|(at, _)| *at).chain([self.time]).max().unwrap_or_default();
         row.cells.iter().skip(last + 1).any(|cell| number::begins(cell))
@@ -221,7 +222,7 @@ fn has_figures(rows: &[Row], at: usize) -> bool {
     rows.iter().any(|row| row.cells.get(at).is_some_and(|cell| number::begins(cell)))
 }
 
-/// `None` when no line has a figure.
+/// Resamples one column to the simulation step. Returns `None` if the column has no values.
 fn column(rows: &[Measured], at: usize) -> Option<Series> {
     let known: Vec<(f64, f64)> = rows.iter().filter_map(|(time, row)| Some((*time, row[at]?))).collect();
     let (start, end) = (rows[0].0, rows[rows.len() - 1].0);

@@ -1,35 +1,36 @@
-//! One rule at many settings: what each level of service costs with it.
+//! Sweeps an autoscaler over many settings to find its frontier, which is the lowest cost for each level of service.
 
 use std::time::Duration;
 
 use super::{Outcome, Rule, Trace, World, clairvoyant, run};
 use crate::engine::Policy;
 
-/// One setting and what came of it.
+/// The result of running an autoscaler with one setting.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Point {
     pub setting: f64,
-    /// Times the clairvoyant's node-hours.
+    /// The node-hours used, as a multiple of the clairvoyant optimum.
     pub cost: f64,
-    /// Share of viewer-seconds over capacity.
+    /// The fraction of viewer-seconds that were over capacity.
     pub over: f64,
 }
 
-/// All points of one rule, in the order of its settings.
+/// The results of one autoscaler, in the order of its settings.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Frontier {
     pub name: &'static str,
-    /// What the setting is called.
+    /// The name of the swept setting.
     pub setting: &'static str,
     pub points: Vec<Point>,
 }
 
-/// A share over capacity below which points are not told apart: about a minute of one viewer in a week of a thousand.
+/// Over-capacity fractions below this are treated as equal. It is about one viewer-minute in a week with a thousand
+/// viewers.
 const NONE_OVER: f64 = 1e-7;
 
-/// What is swept: what the engine keeps free (see [`with_reserve`]), and the target of its peers. Both reach from a
-/// fifth over capacity to none. Dense where nodes are over capacity on purpose: all rules cost nearly the same there,
-/// and what is read between points that lie far apart is less than any setting costs.
+/// The engine's reserve values to sweep (see [`with_reserve`]). `TARGETS` holds the utilization targets for the other
+/// autoscalers. Both range from 20 % over capacity to none. The values are dense in the over-capacity region, because
+/// all autoscalers cost nearly the same there and interpolating between distant points would understate the cost.
 pub const RESERVES: [f64; 46] = [
     -1.4, -1.35, -1.3, -1.28, -1.26, -1.24, -1.22, -1.2, -1.18, -1.16, -1.14, -1.12, -1.1, -1.08, -1.06, -1.04, -1.02,
     -1.0, -0.9, -0.8, -0.7, -0.6, -0.5, -0.4, -0.3, -0.2, -0.1, -0.05, -0.02, -0.001, 0.0, 0.1, 0.2, 0.3, 0.5, 0.7,
@@ -40,20 +41,22 @@ pub const TARGETS: [f64; 36] = [
     1.0, 0.95, 0.9, 0.85, 0.8, 0.75, 0.7, 0.65, 0.6, 0.55, 0.5, 0.45, 0.4, 0.35, 0.3, 0.25,
 ];
 
-/// Up to this many nodes' worth less than the load asks for, a node is there only for readers that keep it half busy;
-/// beyond it, nodes are over capacity by a share, on purpose.
+/// The largest shortfall, in nodes, that a negative reserve creates through `spare`. At this value, a node is added
+/// only if it would be half busy. Lower reserves also reduce `headroom`.
 const HALF_A_NODE: f64 = 0.5;
 
-/// How soon who is meant to be over capacity gives nodes back.
+/// The maximum down window of a policy that deliberately runs over capacity.
 const DOWN_WHEN_OVER: Duration = Duration::from_secs(120);
 
-/// Times the share by which nodes are meant to be over capacity, how long more must be wanted before one is launched: a
-/// crowd that is soon gone is not worth a launch and a drain. Chosen on weeks 1 to 3 of seeds 1 to 8.
+/// The up window of a policy that deliberately runs over capacity is this duration times the over-capacity fraction. A
+/// short-lived crowd is not worth a launch and a drain. The value was tuned on weeks 1 to 3 of seeds 1 to 8.
 const UP_WHEN_OVER: Duration = Duration::from_secs(6 * 3_600);
 
-/// The engine's one knob: `reserve` is nodes' worth of capacity kept free. Below 0 nodes are meant to be over capacity: from
-/// 0 to -1 up to half a node's worth is not provided for, further down a share of the load as well (-1.2: a fifth). Who
-/// wants that looks at no growth, launches only for what lasts, and keeps no node for long that is not needed.
+/// Derives a policy from a single parameter, `reserve`, which is the spare capacity in nodes.
+///
+/// A negative reserve deliberately runs over capacity. From 0 to -1, up to half a node of load goes unserved. Below -1,
+/// a fraction of the load does too (20 % at -1.2). Such a policy also disables the forecast, launches only for
+/// sustained load, and releases idle nodes quickly.
 pub fn with_reserve(policy: &Policy, reserve: f64) -> Policy {
     let mut policy = policy.clone();
     if reserve < 0.0 {
@@ -68,7 +71,7 @@ pub fn with_reserve(policy: &Policy, reserve: f64) -> Policy {
     policy
 }
 
-/// Runs the rule that `make` makes, at each setting.
+/// Runs the autoscaler that `make` builds, once for each setting.
 pub fn sweep(
     (name, setting): (&'static str, &'static str),
     settings: &[f64],
@@ -84,9 +87,9 @@ pub fn sweep(
 }
 
 impl Frontier {
-    /// One rule's frontier over several loads alike, from one for each: cost and share are the means at each setting. On a single
-    /// load one crowd alone decides what the last thousandth of a percent costs. `None` without any, or if they are not of
-    /// the same rule and settings.
+    /// Averages the frontiers of one autoscaler over several similar traces. On a single trace, one crowd can determine
+    /// the cost of the last 0.001 %. Returns `None` if the list is empty or the frontiers differ in autoscaler or
+    /// settings.
     pub fn mean(frontiers: &[Self]) -> Option<Self> {
         let first = frontiers.first()?;
         let settings = |of: &Self| of.points.iter().map(|point| point.setting).collect::<Vec<_>>();
@@ -104,15 +107,15 @@ impl Frontier {
         Some(Self { points: first.points.iter().enumerate().map(point).collect(), ..first.clone() })
     }
 
-    /// The least cost at which no more than `over` is over capacity, straight between points (the share on a logarithmic
-    /// scale), and the setting that gives it. `None` where no setting reaches it, or all do: then the sweep is too short.
+    /// Returns the lowest cost, and its setting, at which at most the fraction `over` is over capacity. It interpolates
+    /// between points, with the fraction on a logarithmic scale. Returns `None` if `over` is outside the swept range.
     pub fn at(&self, over: f64) -> Option<Point> {
         let mut points = self.points.clone();
         points.sort_by(|a, b| a.cost.total_cmp(&b.cost));
         let mut last: Option<Point> = None;
         for point in points {
             match last {
-                // Dearer and no better: off the frontier.
+                // This point costs more and is no better, so it is not on the frontier.
                 Some(before) if point.over >= before.over => {}
                 Some(before) if point.over <= over => {
                     let log = |over: f64| over.max(NONE_OVER).ln();
@@ -129,7 +132,7 @@ impl Frontier {
         None
     }
 
-    /// Points that no other one of this rule beats in cost and in service, the dearest first.
+    /// Returns the points that no other point beats in both cost and service, most expensive first.
     fn undominated(&self) -> Vec<Point> {
         let beaten = |point: &Point| {
             let beats = |other: &Point| {
@@ -144,9 +147,9 @@ impl Frontier {
         points
     }
 
-    /// What this rule costs in times the peer's cost, at each point of either that is on its own rule's frontier, the other
-    /// rule's cost read between its points; `setting` is that of the rule whose point it is. Points that one of the two does
-    /// not reach, and those within a handful of seconds of one reader, are left out.
+    /// Returns this autoscaler's cost as a multiple of the peer's cost, at every undominated point of either frontier.
+    /// The other frontier's cost is interpolated, and `setting` belongs to the autoscaler that produced the point.
+    /// Points that only one frontier reaches, or whose over-capacity fraction is negligible, are omitted.
     pub fn against(&self, peer: &Self) -> Vec<Point> {
         let told_apart = |point: &Point| point.over > NONE_OVER;
         let at_peers = |point: Point| self.at(point.over).map(|own| Point { cost: own.cost / point.cost, ..point });

@@ -1,7 +1,7 @@
-//! What a simulation came to, as a picture (SVG 1.1, no script, no fonts of its own).
+//! Draws simulation results as an SVG 1.1 chart without scripts or embedded fonts.
 //!
-//! Above, the day of the highest peak: what the readers need, what was paid. Below, what each rule costs, and, where it
-//! was swept, the frontier: cost against service.
+//! The upper panel shows the nodes needed and paid for on the day with the highest peak. The lower panels show each
+//! autoscaler's cost and, after a sweep, its frontier of cost against service level.
 
 use std::fmt::Write as _;
 
@@ -10,14 +10,14 @@ use super::{Comparison, World};
 const WIDTH: f64 = 1100.0;
 const HEIGHT: f64 = 760.0;
 
-/// One colour a row, and a frontier the colour of its rule.
+/// One colour for each result row. A frontier uses the colour of its autoscaler.
 const COLOURS: [&str; 5] = ["#2f6fdd", "#d9480f", "#b8860b", "#8a94a6", "#2b8a3e"];
-/// The share over capacity at which the legend says what each rule costs.
+/// The over-capacity fraction at which the legend shows each autoscaler's cost.
 const AIMED_AT: f64 = 1e-4;
 
 const FRONTIER_COLOURS: [&str; 4] = [COLOURS[0], "#8fb4f0", COLOURS[1], COLOURS[2]];
 
-/// A rectangle of the picture with a scale on each side.
+/// A rectangular area of the chart, with the value range of each axis.
 #[derive(Debug, Clone, Copy)]
 struct Panel {
     left: f64,
@@ -74,11 +74,11 @@ fn headline(svg: &mut String, compared: &Comparison<'_>) {
     let (Some((_, own)), Some(fixed)) = (compared.rows.first(), compared.outcome("fixed")) else { return };
     let saved = (1.0 - own.node_hours / fixed.node_hours.max(f64::MIN_POSITIVE)) * 100.0;
     let (by, which) = if saved < 0.0 { (-saved, "more") } else { (saved, "less") };
-    let title = format!("mtxfleet pays {by:.0} % {which} than a cluster fixed for the peak");
+    let title = format!("mtxfleet costs {by:.0} % {which} than a fixed cluster sized for the peak");
     text(svg, (40.0, 42.0), "font-size=\"24\" font-weight=\"bold\"", &title);
     let (World { per_node, lead, .. }, unit) = (compared.world, compared.unit);
     let below = format!(
-        "{}; {per_node:.0} {unit} a node, {} s from launch to service; {:.4} % of {unit}-seconds over capacity",
+        "{}; {per_node:.0} {unit} per node, {} s from launch to service; {:.4} % of {unit}-seconds over capacity",
         compared.what,
         lead.as_secs(),
         own.over_share() * 100.0
@@ -86,7 +86,7 @@ fn headline(svg: &mut String, compared: &Comparison<'_>) {
     text(svg, (40.0, 66.0), "fill=\"#5b6b84\"", &below);
 }
 
-/// The day of the highest peak, from midnight to midnight where the trace has all of it; by the clock, in UTC.
+/// Draws the day with the highest peak, from midnight to midnight UTC if the trace covers the whole day.
 fn day(svg: &mut String, compared: &Comparison<'_>) {
     let (Some((_, own)), Some(fixed), Some((_, bound))) =
         (compared.rows.first(), compared.outcome("fixed"), compared.rows.last())
@@ -120,7 +120,7 @@ fn day(svg: &mut String, compared: &Comparison<'_>) {
         text(svg, (panel.x(hour), panel.top + panel.height + 20.0), "text-anchor=\"middle\" fill=\"#5b6b84\"", &label);
         hour += ticks;
     }
-    // One point a minute is all that can be seen.
+    // One point per minute is enough at this resolution.
     let thin = (60.0 / step).max(1.0) as usize;
     let time = |at: usize| panel.x(begins + (at - first) as f64 * step / 3_600.0);
     let mut area = vec![(panel.left, panel.y(0.0))];
@@ -163,10 +163,10 @@ fn day(svg: &mut String, compared: &Comparison<'_>) {
     }
 }
 
-/// Cost of each rule as it was set, and how much was over capacity then.
+/// Draws each autoscaler's cost and over-capacity fraction with its configured settings.
 fn bars(svg: &mut String, compared: &Comparison<'_>) {
     let Some((_, bound)) = compared.rows.last() else { return };
-    text(svg, (40.0, 452.0), "font-weight=\"bold\"", "Cost: node-hours, in times the clairvoyant's");
+    text(svg, (40.0, 452.0), "font-weight=\"bold\"", "Cost in node-hours, relative to the clairvoyant optimum");
     let costs = || compared.rows.iter().map(|(_, outcome)| outcome.node_hours / bound.node_hours.max(1e-9));
     let most = costs().fold(1.0, f64::max);
     for (at, ((name, outcome), cost)) in compared.rows.iter().zip(costs()).enumerate() {
@@ -186,11 +186,12 @@ fn bars(svg: &mut String, compared: &Comparison<'_>) {
     }
 }
 
-/// Cost to the right, what was over capacity upwards on a logarithmic scale: lower and further left is better.
+/// Draws the frontiers, with cost on the x axis and the over-capacity fraction on a logarithmic y axis. Lower and
+/// further left is better.
 fn frontier(svg: &mut String, compared: &Comparison<'_>) {
     let frontiers = compared.frontiers;
     if frontiers.is_empty() {
-        text(svg, (620.0, 452.0), "fill=\"#5b6b84\"", "--frontier shows cost against service");
+        text(svg, (620.0, 452.0), "fill=\"#5b6b84\"", "Use --frontier to plot cost against service level");
         return;
     }
     let panel = Panel { left: 680.0, top: 480.0, width: 380.0, height: 220.0, x: (0.9, 2.0), y: (-3.0, 0.0) };
@@ -207,7 +208,7 @@ fn frontier(svg: &mut String, compared: &Comparison<'_>) {
         text(svg, at, "text-anchor=\"middle\" fill=\"#5b6b84\"", &format!("{cost:.2}"));
         cost += 0.25;
     }
-    let axis = format!("{}-seconds over capacity, against times the clairvoyant's cost", compared.unit);
+    let axis = format!("{}-seconds over capacity, against cost relative to the optimum", compared.unit);
     text(svg, (panel.left, panel.top + panel.height + 40.0), "font-size=\"12\" fill=\"#5b6b84\"", &axis);
     text(svg, (880.0, panel.top + 8.0), "font-size=\"12\" fill=\"#5b6b84\"", "cost at 0.01 % over capacity");
     let inside = |x: f64, y: f64| (panel.x.0..=panel.x.1).contains(&x) && (panel.y.0..=panel.y.1).contains(&y);

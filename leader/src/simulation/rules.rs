@@ -1,4 +1,5 @@
-//! The engine and its peers, each as a rule of the simulation.
+//! The autoscalers that the simulation compares: mtxfleet's engine, the Kubernetes HPA, AWS target tracking and a fixed
+//! cluster.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use mtxfleet_wire::Mono;
 use super::{Look, Resize, Rule};
 use crate::engine::{Engine, Load, Metric, MetricRule, Outcome, Snapshot};
 
-/// mtxfleet's own engine, as the agents run it.
+/// The mtxfleet scaling engine, as the agents run it.
 #[derive(Debug)]
 pub struct Own {
     engine: Engine,
@@ -52,15 +53,16 @@ impl Rule for Own {
     }
 }
 
-/// From the present size to `desired`.
+/// Returns the change from the current size to `desired`.
 fn towards(desired: u32, seen: Look) -> Resize {
     let size = seen.serving + seen.launching;
     Resize { cancel: 0, launch: desired.saturating_sub(size), drain: size.saturating_sub(desired) }
 }
 
-/// Kubernetes' Horizontal Pod Autoscaler with its defaults: every 15 s, tolerance 0.1, 300 s window down, at most double
-/// or 4 more at once; pods that are not ready count as 0 on the way up and not at all on the way down; the largest over the
-/// metrics, and nothing shrinks while one of them cannot be had.
+/// Models the Kubernetes Horizontal Pod Autoscaler with its defaults. It runs every 15 s with a tolerance of 0.1 and a
+/// 300 s scale-down window, and grows by at most 100 % or 4 pods at a time. Pods that are not ready count as idle when
+/// scaling up and are ignored when scaling down. The largest metric wins, and a missing metric prevents scaling down.
+///
 /// Source: kubernetes.io, "Horizontal Pod Autoscaling", algorithm details.
 #[derive(Debug)]
 pub struct Hpa {
@@ -76,7 +78,7 @@ impl Hpa {
     const WINDOW: Duration = Duration::from_secs(300);
     const TOLERANCE: f64 = 0.1;
 
-    /// `target` is the share aimed at of what a node carries.
+    /// `target` is the desired utilization, as a fraction of a node's capacity.
     pub fn new(target: f64, min: u32, max: u32) -> Self {
         Self { target, wished: VecDeque::new(), next: Mono::default(), min, max }
     }
@@ -118,9 +120,11 @@ impl Rule for Hpa {
     }
 }
 
-/// AWS target tracking: figures of a minute, three above the target grow, fifteen below nine tenths of it shrink;
-/// launching instances are waited for. Source: docs.aws.amazon.com, EC2 Auto Scaling, "Target tracking scaling policies",
-/// and the two alarms it makes.
+/// Models AWS target tracking with one-minute data points. Three consecutive points above the target scale up, and
+/// fifteen below 90 % of it scale down. It waits for launching instances.
+///
+/// Source: docs.aws.amazon.com, EC2 Auto Scaling, "Target tracking scaling policies", and the two alarms that such a
+/// policy creates.
 #[derive(Debug)]
 pub struct TargetTracking {
     target: f64,
@@ -136,7 +140,7 @@ pub struct TargetTracking {
 impl TargetTracking {
     const PERIOD: Duration = Duration::from_secs(60);
 
-    /// `target` is the share aimed at of what a node carries.
+    /// `target` is the desired utilization, as a fraction of a node's capacity.
     pub fn new(target: f64, min: u32, max: u32) -> Self {
         let next = Mono(Self::PERIOD);
         Self { target, next, sum: 0.0, samples: 0, above: 0, below: 0, min, max }
@@ -145,7 +149,7 @@ impl TargetTracking {
 
 impl Rule for TargetTracking {
     fn wish(&mut self, now: Mono, seen: Look) -> Resize {
-        // What is missing is no data point, and moves no alarm.
+        // A missing metric produces no data point and does not affect the alarms.
         if !seen.incomplete {
             self.sum += seen.worth / f64::from(seen.serving.max(1));
             self.samples += 1;
@@ -171,7 +175,7 @@ impl Rule for TargetTracking {
     }
 }
 
-/// As many nodes as the peak needs, always.
+/// A cluster that never changes size. The caller sizes it for the peak.
 #[derive(Debug)]
 pub struct Fixed;
 

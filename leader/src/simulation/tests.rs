@@ -1,4 +1,4 @@
-//! The world keeps its books, the bound is one, and the engine does what it is there for.
+//! Tests the simulation's accounting, the clairvoyant lower bound, and how the engine compares with other autoscalers.
 
 use std::time::Duration;
 
@@ -87,12 +87,13 @@ fn the_clairvoyant_pays_lead_and_drain_and_bridges_gaps_shorter_than_both() {
     let short = World { lead: STEP * 2, drain: STEP * 2, ..world(0) };
     let bridged = World { drain: STEP * 3, ..short };
     let third = |world: &World| clairvoyant::run(&trace, world).paid.iter().filter(|paid| **paid == 3).count();
-    assert_eq!(third(&short), 15 + 2 * (2 + 2), "the gap of 5 is dearer than a drain and a launch");
+    assert_eq!(third(&short), 15 + 2 * (2 + 2), "a gap of 5 steps costs more than a drain and a launch");
     assert_eq!(third(&bridged), 15 + 5 + 2 + 3);
 }
 
-/// The figure of docs/figures.md on one week that nothing was tuned on, at every `part`-th setting; the bench `frontier` judges
-/// three of ten seeds, and nodes that come in 20 s as well. Between few settings a frontier is not quite what it is, by `dearer` at most.
+/// Checks the result in docs/figures.md on one week that was not used for tuning, at every `part`-th setting. The
+/// `frontier` benchmark covers more seeds and a 20 s lead time. `tolerance` allows for the interpolation error of a
+/// sparse sweep.
 fn is_left_of_its_peers_frontiers(part: usize, dearer: f64) {
     let (trace, world) = (Trace::weeks(6, 4..=4, 800.0), world(90));
     let few = |settings: &[f64]| settings.iter().copied().step_by(part).collect::<Vec<f64>>();
@@ -129,7 +130,7 @@ fn a_frontier_is_read_between_its_points_and_never_beyond() {
     let point = |setting, cost, over| Point { setting, cost, over };
     let points = vec![point(0.0, 1.0, 1e-2), point(1.0, 2.0, 1e-4), point(2.0, 3.0, 1e-3)];
     let frontier = Frontier { name: "x", setting: "s", points };
-    let at = frontier.at(1e-3).expect("between the first two; the third is dearer and worse");
+    let at = frontier.at(1e-3).expect("between the first two points; the third is dominated");
     assert!((at.cost - 1.5).abs() < 1e-9 && (at.setting - 0.5).abs() < 1e-9, "{at:?}");
     assert_eq!(frontier.at(1e-5), None);
     assert_eq!(frontier.at(0.5), None);
@@ -152,13 +153,13 @@ fn frontiers_are_compared_at_each_point_of_the_peers() {
     let own = Frontier { name: "x", setting: "s", points: vec![point(0.0, 1.0, 1e-2), point(1.0, 2.0, 1e-4)] };
     let points = vec![point(7.0, 3.0, 1e-3), point(8.0, 3.5, 2e-3), point(9.0, 1.9, 1e-1)];
     let compared = own.against(&Frontier { name: "y", setting: "t", points });
-    assert_eq!(compared.len(), 2, "8 is dearer and worse than 7, and 9 is beyond what was swept: {compared:?}");
+    assert_eq!(compared.len(), 2, "7 dominates 8, and 9 is outside the swept range: {compared:?}");
     assert!((compared[0].cost - 0.5).abs() < 1e-9 && compared[0].setting == 7.0, "{compared:?}");
     let between = 1.9 + (3.0 - 1.9) / 2.0;
     assert!((compared[1].cost - 1.0 / between).abs() < 1e-9 && compared[1].setting == 0.0, "ours: {compared:?}");
 }
 
-/// Ten minutes of `figures`, one every 100 s, in each column of a CSV.
+/// Builds a trace from (readers, bandwidth, CPU) lines that are 400 s apart.
 fn with_columns(lines: &[(&str, &str, &str)]) -> Trace {
     let line = |(at, (readers, bandwidth, cpu)): (usize, &(&str, &str, &str))| {
         format!("{},{readers},{bandwidth},{cpu}\n", at * 400)
@@ -183,7 +184,7 @@ fn no_rule_shrinks_while_a_figure_is_blank_and_each_does_after() {
         [Box::new(own(all.clone())), Box::new(Hpa::new(0.7, 2, 20)), Box::new(TargetTracking::new(0.7, 2, 20))]
     };
     for (at, mut rule) in rules().into_iter().enumerate() {
-        // The first line's fall is seen by all; from the second one on nobody knows.
+        // All autoscalers see the first line. From the second line on, a metric is always missing.
         let from = 400 / 5 + 1;
         let drains = |outcome: &Outcome| outcome.serving[from..].windows(2).any(|two| two[1] < two[0]);
         assert!(!drains(&run_from(10, &blank, &world, rule.as_mut())), "rule {at} shrinks on a blank");
@@ -207,7 +208,7 @@ fn bandwidth_and_cpu_ask_for_nodes_as_readers_do() {
         let trace = lines(bandwidth, cpu);
         let outcome = run_from(2, &trace, &world, &mut own(all.clone()));
         assert_eq!(outcome.serving.last(), Some(&nodes), "{bandwidth} bit/s and {cpu} nodes of CPU");
-        assert_eq!(outcome.over_seconds > 0.0, nodes > 2, "what two nodes cannot carry is over capacity");
+        assert_eq!(outcome.over_seconds > 0.0, nodes > 2, "load beyond two nodes is over capacity until the cluster grows");
     }
 }
 
@@ -245,7 +246,7 @@ fn a_picture_can_be_drawn_of_any_trace() {
 
 #[test]
 fn a_picture_goes_by_the_clock_and_names_what_is_carried() {
-    // A day and a half from 17:00; the peak is on the second morning.
+    // The trace covers 36 hours from 17:00, and the peak is on the second day.
     let mut cameras = vec![1.0; 36 * 720];
     cameras[20 * 720] = 9.0;
     let trace = Trace { start: UnixMillis(MONDAY.0 + 17 * 3_600_000), ..Trace::of(cameras) };
@@ -258,5 +259,5 @@ fn a_picture_goes_by_the_clock_and_names_what_is_carried() {
     let svg = picture::draw(&Comparison { trace: &trace, world: &world, rows: &rows, frontiers: &[], what, unit });
     let hours: Vec<&str> = svg.split('>').filter_map(|part| part.strip_suffix(":00</text")).collect();
     assert_eq!(hours, ["00", "04", "08", "12", "16", "20", "00"]);
-    assert!(svg.contains("cameras a node") && !svg.contains("readers"), "{svg}");
+    assert!(svg.contains("cameras per node") && !svg.contains("readers"), "{svg}");
 }

@@ -1,4 +1,4 @@
-//! Load over time: made from a seed, or read from a CSV ([`super::csv`]).
+//! Load traces for the simulation. A trace is generated from a seed or read from a CSV file ([`super::csv`]).
 
 use std::ops::Range;
 use std::time::Duration;
@@ -7,16 +7,16 @@ use mtxfleet_wire::UnixMillis;
 
 use crate::random::Random;
 
-/// A figure of the whole cluster over time.
+/// One cluster-wide metric over time.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Series {
-    /// What was there, one figure a step.
+    /// The true value at each step.
     pub values: Vec<f64>,
-    /// Steps at which nobody said so, in order.
+    /// The ranges of steps in which the metric was not reported, in order.
     pub unknown: Vec<Range<usize>>,
 }
 
-/// What a trace can have.
+/// A metric that a trace can contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Column {
     Readers,
@@ -24,24 +24,24 @@ pub enum Column {
     Cpu,
 }
 
-/// A week that a seed makes, or what an operator measured.
+/// A cluster's load over time, either generated or measured.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Trace {
     pub step: Duration,
-    /// Wall time of the first step.
+    /// The wall-clock time of the first step.
     pub start: UnixMillis,
-    /// Readers; cameras, for the ingestion cluster.
+    /// The number of readers, or of cameras for the ingestion cluster.
     pub readers: Series,
-    /// Bits per second: outbound, or inbound for the ingestion cluster.
+    /// The outbound bits per second, or inbound for the ingestion cluster.
     pub bandwidth: Option<Series>,
-    /// In nodes' worth: 2.5 keeps all cores of two nodes and a half busy.
+    /// The CPU usage in units of one node. For example, 2.5 saturates two and a half nodes.
     pub cpu: Option<Series>,
 }
 
-/// The step that everything is simulated in.
+/// The time step of the simulation.
 pub const STEP: Duration = Duration::from_secs(5);
 
-/// Generated weeks, and seconds that are no Unix time, begin on a Monday: 2026-01-05, 00:00 UTC.
+/// The start time of generated traces and of traces with relative times: Monday 2026-01-05, 00:00 UTC.
 pub const MONDAY: UnixMillis = UnixMillis(1_767_571_200_000);
 
 const WEEK: f64 = 7.0 * 86_400.0;
@@ -67,7 +67,7 @@ impl From<Vec<f64>> for Series {
 }
 
 impl Series {
-    /// What is said at each step; `None` where nobody does.
+    /// Returns the reported value at each step, or `None` where it was not reported.
     pub fn said(&self) -> Vec<Option<f64>> {
         let mut said: Vec<Option<f64>> = self.values.iter().copied().map(Some).collect();
         for steps in &self.unknown {
@@ -79,19 +79,19 @@ impl Series {
 }
 
 impl Trace {
-    /// The given weeks one after the other, week 1 the first; each has a generator of its own, so that a week is the same
-    /// in whatever company.
+    /// Generates reader load for the given weeks, which are numbered from 1. Each week has its own random generator, so
+    /// it does not depend on which other weeks are included.
     pub fn weeks(seed: u64, weeks: impl Iterator<Item = u32>, peak: f64) -> Self {
         Self::of(weeks.flat_map(|week| one_week(&mut Random::for_purpose(seed, week), peak)).collect())
     }
 
-    /// Of readers alone.
+    /// Creates a trace that contains only readers.
     pub fn of(readers: Vec<f64>) -> Self {
         Self { step: STEP, start: MONDAY, readers: readers.into(), bandwidth: None, cpu: None }
     }
 
-    /// The same for cameras: installed in batches, most of which stay; now and then a site loses its power, and comes back
-    /// at once.
+    /// Generates camera load for the given weeks. Cameras are installed in batches, and occasionally a site loses power
+    /// and its cameras all return together.
     pub fn cameras(seed: u64, weeks: impl Iterator<Item = u32>, most: f64) -> Self {
         let cameras = weeks.flat_map(|week| a_week_of_cameras(&mut Random::for_purpose(seed, week), most)).collect();
         Self::of(cameras)
@@ -102,12 +102,12 @@ impl Trace {
     }
 }
 
-/// A crowd that comes for something, stays, and goes.
+/// A flash crowd that arrives, stays for a while and leaves.
 #[derive(Debug)]
 struct Crowd {
     begins: f64,
     readers: f64,
-    /// Seconds to come, to stay, and of the half-life of going.
+    /// The ramp-up time in seconds. `stays` is the plateau, and `half_life` governs the decay.
     comes: f64,
     stays: f64,
     goes: f64,
@@ -124,29 +124,30 @@ impl Crowd {
     }
 }
 
-/// Tenfold from night to evening, each day of another height, with flash crowds and the unrest of single readers.
+/// Generates a week of readers. The load rises tenfold from night to evening with a different peak each day, plus flash
+/// crowds and random noise.
 fn one_week(random: &mut Random, peak: f64) -> Vec<f64> {
     let days: Vec<f64> = (0..8).map(|_| random.within(0.75, 1.0)).collect();
     let crowds: Vec<Crowd> = (0..8)
         .map(|_| Crowd {
             begins: random.within(0.0, WEEK - 7_200.0),
             readers: peak * random.within(0.1, 0.9),
-            // From a minute and a half to a quarter of an hour: some are as fast as a node is launched.
+            // Ramp up over 90 s to 15 minutes, so that some crowds arrive as fast as a node can launch.
             comes: 90.0 * 10.0_f64.powf(random.unit()),
             stays: random.within(600.0, 3_600.0),
             goes: random.within(180.0, 900.0),
         })
         .collect();
     let step = STEP.as_secs_f64();
-    // Readers come and go by themselves: an Ornstein-Uhlenbeck process of a mean stay of 20 min and a variance that is
-    // their number; and the day's mood, 3 % over two hours.
+    // `single` models individual readers as an Ornstein-Uhlenbeck process with a mean stay of 20 minutes and a variance
+    // equal to their number. `drift` is a slower variation of 3 % over two hours.
     let (mut single, mut mood) = (0.0_f64, 0.0_f64);
     let steps = (WEEK / step) as usize;
     (0..steps)
         .map(|at| {
             let time = at as f64 * step;
             let (day, hour) = ((time / 86_400.0) as usize, time % 86_400.0 / 3_600.0);
-            // Lowest at 4 in the morning, highest at 20: two half-waves of 16 and 8 hours.
+            // The load is lowest at 04:00 and highest at 20:00, joined by half-waves of 16 and 8 hours.
             let since = (hour + 20.0) % 24.0;
             let phase = if since < 16.0 { since / 16.0 } else { 1.0 + (since - 16.0) / 8.0 };
             let wave = (1.0 - (std::f64::consts::PI * phase).cos()) / 2.0;
@@ -162,7 +163,8 @@ fn one_week(random: &mut Random, peak: f64) -> Vec<f64> {
         .collect()
 }
 
-/// From six tenths of `most` to all of it over the week, in batches on working days; ten cuts of a twentieth to a fifth.
+/// Generates a week of cameras. The count rises from 60 % to 100 % of `max_cameras` in batches on working days. Ten
+/// outages each remove 5 % to 20 % of the cameras.
 fn a_week_of_cameras(random: &mut Random, most: f64) -> Vec<f64> {
     let batches: Vec<(f64, f64)> = (0..25)
         .map(|at| {

@@ -1,4 +1,4 @@
-//! Nodes as this crate's tests need them.
+//! Builds fleet members for this crate's tests.
 
 use mtxfleet_wire::{
     Bitrate, HealthReport, InstanceId, LoadReport, Mono, NodeFacts, NodeId, Role, ServerHealth, UnixMillis,
@@ -14,7 +14,7 @@ pub fn instance_id(name: &str) -> InstanceId {
     InstanceId::new(format!("i-{name}")).expect("valid")
 }
 
-/// In service and well, on the instance of its name.
+/// Returns a healthy, active peer that runs on the instance `i-NAME`.
 pub fn peer(name: &str, role: Role) -> Peer {
     let facts = NodeFacts {
         zone: "a".into(),

@@ -1,4 +1,5 @@
-//! What must hold in every schedule, and the memory that judging takes. It sees truth: disks, time, who is cut off.
+//! The invariants that must hold in every simulated fault schedule, and the state needed to check them. The checker
+//! sees the true state of the simulation, including disks, time and partitions.
 
 use std::collections::BTreeMap;
 
@@ -8,23 +9,23 @@ use super::world::ROLE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Invariant {
-    /// Of one epoch, one run acts and is obeyed, by agents and by Redis, wherever they are.
+    /// In each epoch, only one run acts and is accepted by agents or by Redis.
     OneActorPerEpochAndRole,
-    /// Two nodes never act at one moment (while Redis's clock does not step, and nobody talks to a deposed master).
+    /// Two nodes never act at the same time, unless the Redis clock jumps or a node talks to a deposed master.
     OneActingAtATime,
-    /// No agent carries out a plan of an older term than its disk ever held.
+    /// No agent executes a plan from a term older than the newest term ever saved on its disk.
     NoOlderPlanCarriedOut,
-    /// No agent carries out plans of two runs of one epoch.
+    /// No agent executes plans from two runs with the same epoch.
     NoOtherRunOfAnEpochAccepted,
-    /// The epochs of the plans that an agent carries out never fall, not even over its restarts.
+    /// The epochs of the plans that an agent executes never decrease, even across restarts.
     EpochsNeverFallPerAgent,
-    /// Who acts, and who obeys, has the token on disk.
+    /// A node saves a token to disk before it acts on it or follows it.
     TokenPersistedBeforeActed,
-    /// A plan that is carried out was made under a lease that Redis gave: nothing is drained on anybody's own word.
+    /// Every executed plan was made under a lease that Redis granted.
     NoShrinkWithoutLease,
-    /// Without Redis only a node that hears a majority lets the cluster grow, and none in it reaches Redis.
+    /// Without Redis, a node grows the cluster only if it reaches a majority in which no node reaches Redis.
     GrowOnlyNeedsMajority,
-    /// Some time after the last fault somebody acts, and everybody obeys.
+    /// Some time after the last fault, one node is the leader and all nodes follow it.
     EventuallySomebodyActs,
 }
 
@@ -38,7 +39,8 @@ pub type Judged = Result<(), Broken>;
 
 #[derive(Debug, Default)]
 pub struct Judge {
-    /// Whether Redis can tell that it lost its past: without that, one epoch may have two runs, each obeyed by some.
+    /// Whether Redis can detect that it lost data. If it cannot, two runs may share an epoch and each be followed by
+    /// some agents.
     pub epochs_are_unique: bool,
     actors: BTreeMap<u64, RunId>,
     granted: BTreeMap<(u64, RunId), ()>,
@@ -49,7 +51,7 @@ pub struct Judge {
 struct Agent {
     obeyed: BTreeMap<u64, RunId>,
     last: u64,
-    /// The highest epoch that was ever on its disk.
+    /// The highest epoch that was ever on the agent's disk.
     held: u64,
 }
 

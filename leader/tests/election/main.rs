@@ -1,8 +1,8 @@
-//! The election on virtual time, over seeded schedules of faults, with its invariants judged after every step.
+//! Simulates the election in virtual time with seeded fault schedules, and checks its invariants after every step.
 //!
-//! `MTXFLEET_ELECTION_SCHEDULES=100000 cargo test --release -p mtxfleet-leader --test election -- --nocapture` runs many;
-//! `MTXFLEET_ELECTION_FIRST=...` takes others than 0 and up; `MTXFLEET_ELECTION_SEED=...` runs one again, and shows what
-//! happened in it.
+//! To run many schedules, use `MTXFLEET_ELECTION_SCHEDULES=100000 cargo test --release -p mtxfleet-leader --test
+//! election -- --nocapture`. `MTXFLEET_ELECTION_FIRST` sets the first seed. `MTXFLEET_ELECTION_SEED` replays one
+//! schedule and prints its log.
 
 mod invariants;
 mod redis;
@@ -14,17 +14,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use invariants::{Broken, Invariant};
 use world::{Defect, World};
 
-/// Run by each `make test`.
+/// The number of schedules that `make test` runs.
 const SCHEDULES: u64 = 100;
-/// A defect must be found within so many schedules.
+/// Each injected defect must be detected within this many schedules.
 const TRIES: u64 = 3_000;
 
 fn variable(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} has to be a number and is {text:?}")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, but is {text:?}")))
 }
 
-/// The first of these schedules that breaks something, on all cores.
+/// Runs the schedules on all cores and returns the lowest seed that violates an invariant.
 fn first_broken(seeds: Range<u64>, defect: Option<Defect>) -> Option<(u64, Broken)> {
     let (next, found) = (AtomicU64::new(seeds.start), AtomicU64::new(u64::MAX));
     let work = || {

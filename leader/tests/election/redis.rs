@@ -1,6 +1,6 @@
-//! Redis as the election sees it: a master and a replica that lags, failovers that lose what had not reached it, splits,
-//! restarts from an old snapshot, a clock that steps. `lease.lua` in Rust; the agent's tests hold the script itself to
-//! the same on a real Redis.
+//! A model of Redis for the election simulation. It has a master and a lagging replica, and simulates lossy failovers,
+//! split brain, restarts from old snapshots and clock jumps. It reimplements `lease.lua` in Rust. The `registry` crate
+//! tests the script itself against a real Redis.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use mtxfleet_leader::random::Random;
 #[derive(Debug, Clone)]
 struct Lease {
     by: LeaseHolder,
-    /// By the server's own clock, ms.
+    /// The expiry time on the server's clock, in milliseconds.
     ends: i64,
 }
 
@@ -21,11 +21,11 @@ struct Lease {
 struct Term {
     token: Token,
     history: u64,
-    /// Nobody acts before this, by the server's clock.
+    /// No holder may act before this time on the server's clock.
     quiet: i64,
 }
 
-/// What a server stores, and so what its replica gets.
+/// The data that a server stores and replicates.
 #[derive(Debug, Clone, Default)]
 struct Data {
     lease: Option<Lease>,
@@ -35,9 +35,9 @@ struct Data {
 #[derive(Debug)]
 struct Server {
     data: Data,
-    /// Its replication id: new at each start and at each promotion.
+    /// The replication ID, which changes on every start and promotion.
     history: u64,
-    /// Its clock's lead over true time, ms.
+    /// How far the server's clock is ahead of true time, in milliseconds.
     lead: i64,
 }
 
@@ -45,16 +45,16 @@ struct Server {
 pub struct Redis {
     servers: [Server; 2],
     master: usize,
-    /// Writes on their way to the replica, and when they arrive.
+    /// The writes being replicated, each with its arrival time.
     on_the_way: VecDeque<(u64, Data)>,
     pub up: bool,
-    /// Nodes (by bit) that still talk to the old master after a failover.
+    /// A bit mask of the nodes that still talk to the old master after a failover.
     pub split: u32,
-    /// How long a write takes to the replica, ms; `None`: it is cut off.
+    /// The replication lag in milliseconds, or `None` if the replica is disconnected.
     pub lag: Option<u64>,
-    /// Leases count only when the replica has them.
+    /// Whether a lease is granted only after the replica has it.
     waits: bool,
-    /// Whether scripts may know the replication id.
+    /// Whether scripts can read the replication ID.
     tells_history: bool,
     snapshot: Data,
     histories: Random,
@@ -77,7 +77,7 @@ impl Redis {
         }
     }
 
-    /// The server that this node talks to.
+    /// Returns the index of the server that this node talks to.
     fn serving(&self, node: usize) -> usize {
         if self.split & (1 << node) != 0 { 1 - self.master } else { self.master }
     }
@@ -89,7 +89,7 @@ impl Redis {
         if let LeaseAnswer::Granted { epoch, .. } = answer
             && self.waits
         {
-            // While a deposed master is still talked to, nobody has a replica.
+            // During a split brain, neither server has a replica.
             if self.split == 0 && self.lag.is_some_and(|lag| lag < 1_000) {
                 self.on_the_way.clear();
                 self.servers[1 - at].data = self.servers[at].data.clone();
@@ -105,7 +105,7 @@ impl Redis {
         answer
     }
 
-    /// Whether a write under this token is carried out.
+    /// Whether a fenced write with this token would succeed.
     pub fn takes_fenced(&self, from: usize, token: Token) -> bool {
         self.servers[self.serving(from)].data.term.is_some_and(|term| term.token == token)
     }
@@ -118,7 +118,8 @@ impl Redis {
         }
     }
 
-    /// The replica takes over, without what is on the way. `split`: nodes that do not notice.
+    /// Promotes the replica and drops unreplicated writes. `split` is a bit mask of the nodes that keep using the old
+    /// master.
     pub fn fail_over(&mut self, split: u32) {
         self.on_the_way.clear();
         self.master = 1 - self.master;
@@ -129,7 +130,7 @@ impl Redis {
         }
     }
 
-    /// Everybody talks to the master, and the other server becomes its replica.
+    /// Ends a split brain. All nodes use the master, and the other server becomes its replica.
     pub fn join(&mut self) {
         self.split = 0;
         self.servers[1 - self.master].data = self.servers[self.master].data.clone();
@@ -139,7 +140,7 @@ impl Redis {
         self.snapshot = self.servers[self.master].data.clone();
     }
 
-    /// It starts again with what it had on disk.
+    /// Restarts the master from its last snapshot.
     pub fn restart(&mut self) {
         self.servers[self.master].data = self.snapshot.clone();
         self.servers[self.master].history = self.histories.next();
@@ -160,7 +161,7 @@ impl Redis {
 }
 
 impl Server {
-    /// `lease.lua`.
+    /// The Rust equivalent of `lease.lua`.
     fn lease(&mut self, true_ms: i64, order: &LeaseOrder, tells_history: bool) -> LeaseAnswer {
         let now = true_ms + self.lead;
         self.data.lease.take_if(|lease| lease.ends <= now);
@@ -205,12 +206,12 @@ impl Server {
     }
 }
 
-/// Names are `n0`, `n1`, ..., in this order.
+/// Returns the node IDs `n0`, `n1` and so on, which sort in numeric order.
 pub fn node_id(number: usize) -> NodeId {
     NodeId::new(format!("n{number}")).expect("valid")
 }
 
-/// Never the same twice.
+/// Returns a run ID that is unique for each node and start.
 pub fn run_id(node: usize, start: u64) -> RunId {
     RunId(node as u64 + 1 + (start << 8))
 }

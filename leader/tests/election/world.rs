@@ -1,4 +1,5 @@
-//! Several nodes' elections, one Redis, gossip between them, and faults drawn from a seed.
+//! The simulated fleet for the election tests. It has several nodes, one Redis, gossip between the nodes, and faults
+//! drawn from a seed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,44 +12,45 @@ use super::redis::{Redis, node_id, run_id};
 use mtxfleet_leader::random::Random;
 
 pub const ROLE: Role = Role::Distribution;
-/// One step of true time, ms.
+/// The length of one simulation step, in milliseconds.
 const STEP: u64 = 50;
-/// Faults begin when everybody has met, and end here.
+/// Faults start once all nodes have met, and stop at `FAULTS_UNTIL`.
 const CALM_UNTIL: u64 = 4_000;
 const FAULTS_UNTIL: u64 = 50_000;
-/// By the end somebody must act: a lease that a dead node holds, the disk's pause, and the wait after a failover.
+/// A leader must exist by this time. It allows for a dead node's lease, the disk retry delay and the wait after a
+/// failover.
 const END: u64 = 80_000;
 const GOSSIP_EVERY: u64 = 200;
-/// A peer whose heartbeat stands for so long is not heard.
+/// A peer is suspected if its heartbeat has not advanced for this long.
 const SILENT_AFTER: Duration = Duration::from_millis(1_500);
-/// How far a node's view may lag behind the truth that it is judged by: a look that is at most a quarter TTL old, a peer
-/// that was not missed yet, and its last heartbeats that went round by others.
+/// How far a node's view may lag behind the true state, in milliseconds. It covers a sample that is a quarter of a TTL
+/// old, the failure detection delay, and old heartbeats relayed by other nodes.
 const VIEW_LAG: u64 = 5_000;
 
-/// A defect put in on purpose, to see that the invariants find it.
+/// A deliberately injected bug, used to verify that the invariants detect it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Defect {
-    /// Agents obey the newest plan they see, whatever its token.
+    /// Agents follow the newest plan that they see, regardless of its token.
     ObeyAnyone,
-    /// A lease that was valid once is taken to be valid.
+    /// A node keeps acting after its lease has expired.
     ActPastExpiry,
-    /// What is to be on disk is said to be there at once, and is there later.
+    /// A disk write is reported as complete before it has happened.
     ActBeforeDisk,
-    /// Nothing of the terms is left after a restart.
+    /// Saved terms are lost on restart.
     ForgetTerms,
-    /// Who may only grow publishes plans too, under the next number.
+    /// A grow-only node also publishes plans, with the next epoch.
     PlanWithoutLease,
-    /// Whoever does not reach Redis lets the cluster grow.
+    /// Every node that cannot reach Redis grows the cluster.
     GrowAlone,
-    /// Redis does not say that it has another history now.
+    /// Redis does not reveal that its replication ID has changed.
     HideHistory,
-    /// A node that once did not reach Redis never asks again, until it starts anew.
+    /// After one failed request, a node never contacts Redis again until it restarts.
     GiveUp,
-    /// After Redis lost its past nobody waits.
+    /// A new holder does not wait after Redis has lost data.
     WaitForNobody,
 }
 
-/// What a node says by gossip.
+/// The state that a node publishes through gossip.
 #[derive(Debug, Default)]
 struct Says {
     report: TermsReport,
@@ -59,9 +61,9 @@ struct Says {
 
 #[derive(Debug, Clone, Default)]
 struct Known {
-    /// Start of the process, then heartbeats of it.
+    /// The process's start count and its heartbeat count.
     beat: (u64, u64),
-    /// On this node's clock.
+    /// When the heartbeat last advanced, on the observing node's clock.
     heard: Mono,
     says: Arc<Says>,
 }
@@ -69,7 +71,7 @@ struct Known {
 #[derive(Debug)]
 struct Node {
     id: NodeId,
-    /// `None`: its process is dead.
+    /// The node's election, or `None` while its process is dead.
     election: Option<Election>,
     starts: u64,
     started: u64,
@@ -83,7 +85,7 @@ struct Node {
     reaches_redis: bool,
     gave_up: bool,
     plan: Option<Token>,
-    /// Decided and not published when the process was frozen.
+    /// The token of a plan that was decided but not yet published when the process was frozen.
     unfinished: Option<Token>,
     acted: Option<Token>,
     frozen_until: u64,
@@ -91,7 +93,7 @@ struct Node {
     drained_until: u64,
     cut_off_until: u64,
     disk_bad_until: u64,
-    /// When it was last in a part of the fleet that is a majority, and which parts it was in.
+    /// When the node was last part of a majority. `with` holds, for each peer, when the two were last separated.
     majority_at: u64,
     with: Vec<u64>,
     reaches_since: u64,
@@ -114,16 +116,16 @@ pub struct World {
     nodes: Vec<Node>,
     redis: Redis,
     requests: Vec<Request>,
-    /// Bit j of entry i: they do not hear each other.
+    /// Bit j of entry i is set if nodes i and j cannot reach each other.
     cuts: Vec<u32>,
     slow_until: u64,
     redis_down_until: u64,
     split_until: u64,
     lag_until: u64,
-    /// Until then two nodes may act at a moment, by what Redis's clock or an old master did.
+    /// Until this time, two nodes may act at once because of a Redis clock jump or a deposed master.
     overlap_until: u64,
     judge: Judge,
-    /// What happened, kept only where it is to be shown.
+    /// The event log, which is recorded only when a schedule is replayed.
     pub log: Option<Vec<String>>,
 }
 
@@ -132,7 +134,7 @@ impl World {
         let mut random = Random::new(seed);
         let mut faults = random.child();
         let count = faults.between(2, 5) as usize;
-        // One schedule in four has a Redis that does not tell its history, where runs alone tell two terms apart.
+        // In one schedule out of four, Redis hides its replication ID, so only run IDs distinguish two terms.
         let tells_history = defect != Some(Defect::HideHistory) && !faults.one_in(4);
         let redis = Redis::new(random.child(), faults.one_in(3), tells_history);
         let mut world = Self {
@@ -158,7 +160,7 @@ impl World {
         world
     }
 
-    /// The whole schedule.
+    /// Runs the whole schedule.
     pub fn run(&mut self) -> Judged {
         while self.now < END {
             self.now += STEP;
@@ -325,7 +327,7 @@ impl World {
         }
     }
 
-    /// Requests that have reached Redis by now.
+    /// Executes the requests that have reached Redis by now.
     fn deliver(&mut self) -> Judged {
         let now = self.now;
         let mut at = 0;
@@ -349,7 +351,8 @@ impl World {
             let back = now + self.latency();
             let node = &mut self.nodes[request.from];
             if node.starts == request.start {
-                // The edge answers each order once: this takes the place of "no answer in time" if it is earlier.
+                // Each request gets exactly one response, so this one replaces the scheduled timeout if it arrives
+                // first.
                 if let Some(slot) = node.answers.iter_mut().find(|slot| slot.1 == request.order.number && slot.0 > back)
                 {
                     *slot = (back, request.order.number, answer);
@@ -368,7 +371,7 @@ impl World {
         self.is_running(a) && self.is_running(b) && self.cuts[a] & (1 << b) == 0 && self.cuts[b] & (1 << a) == 0
     }
 
-    /// Each running node swaps all it knows with one other that it reaches.
+    /// Each running node exchanges its whole view with one reachable peer.
     fn gossip(&mut self) {
         let count = self.nodes.len();
         for number in 0..count {
@@ -388,7 +391,7 @@ impl World {
         }
     }
 
-    /// For the judge: who is with a majority, and who is together, by true connections.
+    /// Records, for the checker, which nodes are really connected and which belong to a majority.
     fn see_truth(&mut self) {
         let (now, count) = (self.now, self.nodes.len());
         for number in 0..count {
@@ -418,7 +421,7 @@ impl World {
         }
     }
 
-    /// One turn of one agent: what came in, then what it does.
+    /// Runs one step of one agent, which first handles its inputs and then acts.
     fn turn(&mut self, number: usize) -> Judged {
         let (now, defect) = (self.now, self.defect);
         let bad_disk = self.nodes[number].disk_bad_until > now;
@@ -491,11 +494,11 @@ impl World {
             let epoch = election.terms().of(ROLE).map_or(0, |token| token.epoch) + 1;
             node.plan = Some(Token { epoch, run: run_id(number, node.starts) });
         }
-        // A process that was frozen between deciding and doing does it now.
+        // A process that was frozen between deciding and acting acts now.
         let unfinished = node.unfinished.take();
         node.plan = unfinished.or(node.plan);
 
-        // Carrying out: the plan of the token that it accepts.
+        // Execute the newest plan whose token this node accepts.
         let mut plans = node.view.iter().filter_map(|known| known.says.plan).chain(node.plan);
         let obeyed = match defect {
             Some(Defect::ObeyAnyone) => plans.next_back(),
@@ -525,12 +528,12 @@ impl World {
     fn judge_growing(&self, number: usize) -> Judged {
         let (now, node) = (self.now, &self.nodes[number]);
         require(Invariant::GrowOnlyNeedsMajority, now - node.majority_at <= VIEW_LAG, || {
-            format!("n{number} lets grow, and was with a majority {} ms ago", now - node.majority_at)
+            format!("n{number} grows the cluster, but last had a majority {} ms ago", now - node.majority_at)
         })?;
         for (other, peer) in self.nodes.iter().enumerate() {
             let told = other != number && now - node.with[other] > VIEW_LAG && now - peer.reaches_since > VIEW_LAG;
             require(Invariant::GrowOnlyNeedsMajority, !told, || {
-                format!("n{number} lets grow, and n{other} has told it that it reaches Redis")
+                format!("n{number} grows the cluster, although n{other} has reported that it reaches Redis")
             })?;
         }
         Ok(())
@@ -568,7 +571,7 @@ impl Node {
             election: None,
             starts: 0,
             started: 0,
-            // Ten times what quartz does.
+            // The clock drift is up to 0.5 %, far more than that of a quartz clock.
             ppm: random.below(10_000) as i64 - 5_000,
             disk: Terms::default(),
             writing: None,
@@ -592,8 +595,8 @@ impl Node {
         }
     }
 
-    /// Its own clock, which runs from the start of its process at a rate of its own. Steps of the wall clock do not reach
-    /// the election at all: it is never given one.
+    /// Returns the node's monotonic clock, which starts with its process and has its own drift. Wall-clock jumps are
+    /// not simulated because the election never reads a wall clock.
     fn mono(&self, now: u64) -> Mono {
         let micros = (now - self.started) as i64 * (1_000_000 + self.ppm) / 1_000;
         Mono(Duration::from_micros(micros as u64))

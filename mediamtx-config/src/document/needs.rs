@@ -1,19 +1,21 @@
-//! What MediaMTX needs of its machine beside a file that it accepts: without, it ends.
+//! Lists the ports and certificates that a configuration needs. MediaMTX exits if one of them is unavailable, even if
+//! the file is valid.
 
 use super::Document;
 use crate::yaml::Yaml;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Need {
-    /// To listen here on TCP, for example at `:8888`.
+    /// A TCP address to listen on, such as `:8888`.
     Tcp(String),
-    /// The same on UDP.
+    /// A UDP address to listen on.
     Udp(String),
-    /// Two PEM files.
+    /// A certificate and its key, as PEM files.
     Certificate { certificate: String, key: String },
 }
 
-/// What has to be on, the setting with the address, and its default (`setDefaults` in `internal/conf/conf.go`, v1.20.1).
+/// The switches that must be on, the name of the address setting, and its default (`setDefaults` in
+/// `internal/conf/conf.go`, v1.20.1).
 type Listener = (&'static [&'static str], &'static str, &'static str);
 
 const TCP: [Listener; 12] = [
@@ -38,14 +40,14 @@ const UDP: [Listener; 4] = [
     (&["moq"], "moqQUICAddress", ":8893"),
 ];
 
-/// What is on unless the file says otherwise.
+/// The protocols that MediaMTX enables by default.
 const ON: [&str; 6] = ["rtsp", "rtmp", "hls", "webrtc", "srt", "moq"];
 
-/// Protocols that a certificate may be for, as their settings begin.
+/// The setting prefixes of the protocols that can use a certificate.
 const WITH_TLS: [&str; 4] = ["rtsp", "rtmp", "hls", "webrtc"];
 
 impl Document {
-    /// Of a file that was written by hand, too.
+    /// Returns the ports and certificates that this configuration needs. It also works for hand-written files.
     pub fn needs(&self) -> Vec<Need> {
         let text = |key: &str, default: &str| match self.settings.get(key) {
             Some(Yaml::Text(text)) => text.clone(),

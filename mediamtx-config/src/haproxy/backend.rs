@@ -1,4 +1,4 @@
-//! Frontends and backends of [`Haproxy`], by protocol.
+//! Renders the frontends and backends of [`Haproxy`] for each protocol.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use super::server::{Kind, servers};
 use super::{DistributionFrontends, Frontend, Haproxy, Tls};
 
-/// Names of the backends, which nodes' `expected_pollers` know. What leads to one is called `to_` and its name: no two sections may have
-/// one name since HAProxy 3.3.
+/// The backend names, which nodes refer to in `expected_pollers`. Each frontend is named `to_` plus its backend's name,
+/// because HAProxy 3.3 and later forbid sections with the same name.
 pub(super) const INGESTION: &str = "ingestion";
 pub(super) const RTSP: &str = "distribution_rtsp";
 pub(super) const HLS: &str = "distribution_hls";
@@ -17,29 +17,34 @@ pub(super) const INGESTION_RTMP: &str = "ingestion_rtmp";
 pub(super) const RTMP: &str = "distribution_rtmp";
 pub(super) const AGENTS: &str = "agents";
 
-/// Players of one protocol: how they open sessions, and what holds these where they live.
+/// The HAProxy rules for one HTTP player protocol: how a new session is recognized, and how a session stays on its
+/// server.
 struct Players {
     backend: &'static str,
-    /// As `mtxfleet.page` of `players/mtxfleet.js` knows it.
+    /// The protocol's name for `mtxfleet.page` in `players/mtxfleet.js`.
     kind: &'static str,
-    /// The key of a stream: the same as in RTSP, so that all who want it meet on one node.
+    /// The expression for the stream's hash key. It yields the same key as for RTSP, so all readers of a stream reach
+    /// the same node.
     stream: &'static str,
-    /// What opens a session.
+    /// The condition that matches a request that opens a session.
     opens: &'static str,
-    /// Pages and their scripts, which any node has: who loads one again is not held where it was.
+    /// The condition that matches pages and scripts. Any node can serve those, so they are not pinned to a server.
     page: &'static str,
     cookie: &'static str,
-    /// Who keeps no cookies (pages of other sites, most apps) is held by the server's name in the session's address.
+    /// The rules that pin a session by a server name in its URL. Cross-site pages and most apps need this, because they
+    /// keep no cookies.
     address: &'static str,
 }
 
-/// MediaMTX answers who opens a session with a redirect, and repeats its query in every address of the session (v1.20.1). So the
-/// redirect names the server. Some players open the next session by that address, too: it does once, and for ten seconds, and leads
-/// back to the plain one then, since the server may be drained by now.
+/// The rules for HLS. MediaMTX answers a new session with a redirect, and repeats that redirect's query in all of the
+/// session's URLs (v1.20.1). HAProxy therefore adds the server's name to the redirect. Some players reuse that URL to
+/// open their next session, so it is valid only once and for ten seconds. After that it redirects to the plain URL,
+/// because the server may have been drained.
 ///
-/// It also holds a session to the address that opened it, as the balancer tells it. Where it believes every balancer, it takes the first
-/// address for the client's (`ClientIP` of gin), so that one is repeated: the session goes on through another balancer, and from
-/// another network. Where it believes some only, the last one counts, which is the client's own.
+/// MediaMTX also ties a session to the client address that opened it. If MediaMTX trusts all proxies, it uses the first
+/// address in `X-Forwarded-For` (gin's `ClientIP`). HAProxy puts the original address there, so the session survives a
+/// change of balancer or network. If MediaMTX trusts only some proxies, it uses the last address, which is the client's
+/// current one.
 const HLS_PLAYERS: Players = Players {
     backend: HLS,
     kind: "hls",
@@ -59,19 +64,20 @@ const HLS_PLAYERS: Players = Players {
     http-request set-var(txn.at) url_param(mtxfleet_at),add(0)
     http-request set-var(txn.plain) 'url,regsub("&?(cookieCheck|mtxfleet|mtxfleet_at|mtxfleet_from)=[^&]*","",g),regsub("^[^?]*/","")'
     http-request return status 302 hdr Location %[var(txn.plain)] hdr Cache-Control no-cache hdr Access-Control-Allow-Origin * if opens named { date(0,us),sub(txn.at) gt 10000000 } or opens named { sc1_get_gpc0 gt 1 }
-    # The address that opened the session stands before the client's own.
+    # Put the address that opened the session before the client's current address.
     http-request set-query %[query]&mtxfleet_from=%[src] if opens named
     http-request set-var(txn.from) url_param(mtxfleet_from),url_dec,ipmask(32,128) if named !opens
     http-request set-header X-Forwarded-For "%[var(txn.from)], %[src]" if { var(txn.from) -m found }
-    # MediaMTX's own page asks three times for a playlist that is refused, and at once for a new session where it is no playlist.
+    # MediaMTX's page retries a rejected playlist three times, but opens a new session immediately after an invalid one.
     http-request set-var(txn.playlist) bool(true) if !opens { path_end .m3u8 } { url_param(page) mediamtx }
     http-response return status 200 content-type text/plain string "This session has ended." hdr Cache-Control no-cache hdr Access-Control-Allow-Origin * if { status 401 } { var(txn.playlist) -m found }
-    # A browser has two sessions while its player changes nodes. MediaMTX's cookie knows one; without it, it goes by the address.
+    # A player has two sessions while it changes nodes, but MediaMTX's cookie names only one. Without it, MediaMTX uses the URL.
     http-request del-header Cookie if opens or named { url_param(session) -m found }"#,
 };
 
-/// A session has an address of its own, which the answer to its first request gives. That may take seconds, and is never asked for twice:
-/// so each goes over a new connection, which a machine that is gone does not take.
+/// The rules for WHEP. The response to a session's first request contains the session's URL. That request may take
+/// seconds and must not be repeated, so each request uses a new connection. A dead machine then causes a connect
+/// failure, which is safe to retry.
 const WHEP_PLAYERS: Players = Players {
     backend: WHEP,
     kind: "whep",
@@ -88,11 +94,12 @@ const WHEP_PLAYERS: Players = Players {
     http-response replace-header Location '^/[^?]*/(whep/[^/?]*([?].*)?)$' './\1'",
 };
 
-/// Requests end long before their viewers leave, so that `hash-balance-factor`, which counts requests, sees next to none of them
-/// (HAProxy's Configuration Manual, 4.2). What it can count is who came within the last hour, by either protocol.
+/// Spreads a popular stream's players over several nodes. `hash-balance-factor` cannot do this, because it counts
+/// requests in progress and HTTP requests are much shorter than sessions (HAProxy Configuration Manual, section 4.2).
+/// These rules count the sessions opened in the last hour instead, over both protocols.
 const SPREAD: &str = r#"
-    # A stream's players are where its RTSP readers are. For each fifty who came within an hour it has one more node, and
-    # fifty by fifty they go to one after the other. Who found no stream does not count.
+    # A stream's players use the same node as its RTSP readers. For every 50 sessions opened in the last hour, the stream gets
+    # one more node, and each group of 50 goes to the next node. Failed requests are not counted.
     http-request track-sc0 var(txn.stream),crc32 table distribution_players if opens !{ url_param(warm) -m found }
     http-request sc-inc-gpc0(0) if opens !named
     http-request set-var(txn.failed) sc0_http_fail_rate if opens !named
@@ -101,22 +108,24 @@ const SPREAD: &str = r#"
     http-request set-var(txn.part) sc0_get_gpc0,div(50),mod(txn.nodes) if opens !named
     http-request set-var(txn.key) 'var(txn.stream),concat(" ",txn.part)' if { var(txn.part) -m int gt 0 }"#;
 
-/// Who came, for [`SPREAD`]: in a backend that players of both protocols have.
+/// The session counters for [`SPREAD`]. They are declared in the backend that both protocols share.
 const VIEWERS: &str =
     "stick-table type integer size 100k expire 1h store gpc0,gpc0_rate(1h),http_err_rate(1h),http_fail_rate(1h)";
 
-/// A web server in front of this one may show streams in a folder of its own, and nobody here knows that: addresses are relative.
+/// Makes redirects relative, because a reverse proxy in front of the balancer may serve streams under a path prefix.
 const RELATIVE: &str = r"
     http-response replace-header Location '^/([^?]*/)?([^/?]+/?([?].*)?)$' './\2'";
 
-/// In place of MediaMTX's page, which is asked for all the same: it wants a login. It is shown after all where no agent gives the
-/// script, or one of an earlier release, which has no page.
+/// Replaces MediaMTX's stream page with our player. The original page is still requested, so that MediaMTX checks the
+/// credentials. The replacement falls back to the original if the script is unavailable or is from an older release
+/// without a page.
 const PAGE: &str = r#"
-    # Whoever may see a stream's page gets our player, or MediaMTX's own by `?page=mediamtx`.
+    # Authorized viewers get the mtxfleet player, or MediaMTX's own player with `?page=mediamtx`.
     http-request set-var(txn.shown) bool(true) if page { path_end / } !{ url_param(page) mediamtx }
     http-response return status 200 content-type "text/html; charset=utf-8" string "<!doctype html><meta name=viewport content='width=device-width'><body><script src=mtxfleet/player.js></script><script>window.mtxfleet&&mtxfleet.page?mtxfleet.page('KIND'):location.search='page=mediamtx&'+location.search.slice(1)</script>" hdr Cache-Control no-cache if { var(txn.shown) -m found } { status 200 } { res.hdr(Content-Type) -m beg text/html }"#;
 
-/// HAProxy's own `cookie` would do the same, but 2.6 takes none on servers that it is given while it runs.
+/// Pins sessions with a cookie. HAProxy's `cookie` directive is not used, because version 2.6 does not support it for
+/// servers added at runtime.
 const COOKIE: &str = r#"
     http-request set-var(txn.held) req.cook(COOKIE) if !opens !page
     http-request set-var(txn.held) url_param(mtxfleet),url_dec if named
@@ -124,8 +133,9 @@ const COOKIE: &str = r#"
     http-response add-header Cache-Control private if { var(txn.part) -m found }
     use-server %[var(txn.held)] if { var(txn.held) -m found }"#;
 
-/// What `players/mtxfleet.js` asks for, beneath a stream's address or at the root. An agent answers it where HAProxy asks, which nobody
-/// may crowd: so a second's answer is for all who ask. HAProxy's own check says where its pages are.
+/// The requests that `players/mtxfleet.js` makes, under a stream's URL or at the root. The agent serves them on its
+/// agent-check port, so HAProxy caches responses for one second to protect that port. The health check's URL tells the
+/// agent where this balancer serves pages.
 const PLAYERS_ASK: &str = "{ path_end /mtxfleet/leaving /mtxfleet/player.js }";
 const PLAYERS_RULES: &str = r"
     http-request replace-path .*(/mtxfleet/[^/]*) \1
@@ -138,23 +148,24 @@ const PLAYERS_RULES: &str = r"
     http-check send meth GET uri /mtxfleet/leaving?page=PAGE
     http-check expect status 200";
 
-/// A server that accepts and says nothing is not well: it must answer OPTIONS, through TLS where it is spoken to so.
+/// The RTSP health check. Accepting a connection is not enough: the server must respond to OPTIONS, over TLS if it uses
+/// TLS.
 const RTSP_HEALTH: &str = r#"
     option tcp-check
     tcp-check connect default
     tcp-check send "OPTIONS rtsp://health/ RTSP/1.0\r\nCSeq: 1\r\n\r\n"
     tcp-check expect string "RTSP/1.0 ""#;
 
-/// Finds the key of a stream in RTSP: the whole path of the request line, without `rtsp://host/`, query and last slash.
-/// (`payload(0,0)` is all that came so far; with a length in its place the variable stays empty.)
+/// Extracts the stream's hash key from the RTSP request line: the path without `rtsp://host/`, the query and a trailing
+/// slash. `payload(0,0)` means all data received so far. With an explicit length, the variable would stay empty.
 ///
-/// What is asked for is judged by a variable: a condition on what came so far holds a connection up for the whole delay where it does not
-/// hold.
+/// The URL is tested through a variable, because a false condition on the payload would delay the connection for the
+/// whole `inspect-delay`.
 const RTSP_STREAM: &str = r#"
-    # Wait for the first request line; what sends none is no RTSP client.
+    # Wait for the first request line, and reject clients that do not send one.
     tcp-request inspect-delay 3s
     tcp-request content set-var(sess.stream) 'req.payload(0,0),word(2," "),regsub("^[a-z]+://[^/]*/*",""),field(1,?),regsub("/+$","")'
-    # A worker whose node has the stream from where the camera leaves: to any other node.
+    # A worker that needs a different node than the stream's usual one is hashed by its whole URL.
     tcp-request content set-var(sess.url) 'req.payload(0,0),word(2," ")'
     tcp-request content set-var(sess.stream) var(sess.url) if { var(sess.url) -m end &apart }
     tcp-request content accept if { req.payload(0,0) -m sub " RTSP/1.0" }
@@ -182,31 +193,32 @@ pub(super) fn distribution(haproxy: &Haproxy, frontends: &DistributionFrontends,
         _ = writeln!(out, "\ncache players\n    total-max-size 1\n    max-object-size 100000\n    max-age 1");
         _ = writeln!(
             out,
-            "\nbackend {PLAYERS}\n    mode http\n    # Players who open a stream, by either protocol.\n    {VIEWERS}{rules}"
+            "\nbackend {PLAYERS}\n    mode http\n    # Counts the sessions opened per stream, over HLS and WHEP.\n    {VIEWERS}{rules}"
         );
         servers(haproxy, PLAYERS, &agents, Kind::Agent, out);
     }
 }
 
-/// What workers ask of agents, and no orders.
+/// Allows only the API routes that workers need, which excludes all commands.
 const WORKERS_ASK: &str = "
     acl by_worker path /v1/events /v1/fleet /v1/streams /v1/worker-records /v1/worker-reports
     acl by_worker path_beg /v1/recordings/ /v1/playback/
     http-request deny deny_status 404 unless by_worker";
 
-/// Any agent will do. One that is cut off ends its events after a while, so that each request goes to the next.
+/// Renders the frontend for the agents' API. It uses round robin, so a worker whose event stream is closed by an
+/// isolated agent reconnects to another.
 pub(super) fn agents(haproxy: &Haproxy, frontend: &Frontend, out: &mut String) {
     let name = AGENTS;
     let tls = haproxy.tls.as_ref().map(|tls| format!(" ssl crt {}", tls.certificate)).unwrap_or_default();
     _ = writeln!(out, "\nfrontend to_{name}\n    mode http\n    bind {}{tls}{WORKERS_ASK}", frontend.bind);
     _ = writeln!(out, "    default_backend {name}\n\nbackend {name}\n    mode http\n    balance roundrobin");
     _ = writeln!(out, "    http-request set-header X-Forwarded-For %[src]");
-    _ = writeln!(out, "    # Events are passed on as they come.\n    option http-no-delay\n    option httpchk");
+    _ = writeln!(out, "    # Forward events without buffering.\n    option http-no-delay\n    option httpchk");
     _ = writeln!(out, "    http-check send meth GET uri /livez\n    http-check expect status 200");
     servers(haproxy, name, &frontend.servers, Kind::Http, out);
 }
 
-/// HAProxy's own check is a connection.
+/// Renders an RTMP frontend. Its health check is a plain TCP connection.
 pub(super) fn rtmp(haproxy: &Haproxy, name: &str, frontend: &Frontend, out: &mut String) {
     _ = writeln!(out, "\nfrontend to_{name}\n    mode tcp\n    bind {}\n    default_backend {name}", frontend.bind);
     _ = writeln!(out, "\nbackend {name}\n    mode tcp\n    balance leastconn");
@@ -229,23 +241,23 @@ frontend to_{backend}
 
 backend {backend}
     mode http
-    # The client's own address. What it says of that itself counts for nothing.
+    # Send the client's real address, replacing any header that the client sent.
     http-request set-header X-Forwarded-For %[src]
     http-request set-var(txn.stream) '{stream}'
     http-request set-var(txn.key) var(txn.stream)
-    # A machine that is gone refuses nobody. What a node answers at once is asked of another after a second.
+    # A dead machine does not refuse connections, so retry quick requests on another node after one second.
     retry-on conn-failure response-timeout
     http-request set-timeout server 1s if {{ method HEAD }} or {{ req.hdr(Access-Control-Request-Method) -m found }} or {{ path_end .js }}
-    # Asked by browsers before they send a login to another site. It opens nothing, and any node answers.
+    # CORS preflight and HEAD requests open no session, so any node can answer them.
     http-request allow if {{ method OPTIONS HEAD }}
     acl opens {opens}
     acl page {page}
     acl named url_param(mtxfleet) -m found{SPREAD}{shown}
     {by_stream}
-    # A session lives on one server, also while that drains. Whoever opens a new one is placed anew.
-    # Who keeps no cookie is held by the session's address.{address}{RELATIVE}
-    # Who keeps one, by that, for this stream only: it may watch two.{cookie}
-    # Also on one that counts as down: its MediaMTX may be well, and its sessions are nowhere else.
+    # A session stays on its server, even during a drain. Each new session is balanced again.
+    # Clients without cookies are pinned by the session's URL.{address}{RELATIVE}
+    # Other clients are pinned by a cookie. It is per stream, because a client may watch several.{cookie}
+    # Keep sessions on a server that is marked down, because its MediaMTX may still be serving them.
     option persist
     option httpchk
     http-check send meth OPTIONS uri /
@@ -254,7 +266,8 @@ backend {backend}
     servers(haproxy, backend, &frontend.servers, Kind::Http, out);
 }
 
-/// Unless another program serves RTSP. The same frontend takes RTSPS, at `rtsps`: what comes out of TLS is RTSP.
+/// Renders an RTSP frontend, unless another program serves RTSP. The same frontend terminates RTSPS at the address that
+/// `rtsps` selects.
 fn rtsp_frontend(haproxy: &Haproxy, name: &str, frontend: &Frontend, rtsps: Rtsps, rules: &str, out: &mut String) {
     if !haproxy.rtsp_elsewhere {
         let tls = |tls: &Tls| Some(format!("\n    bind {} ssl crt {}", rtsps(tls)?, tls.certificate));
@@ -266,7 +279,7 @@ fn rtsp_frontend(haproxy: &Haproxy, name: &str, frontend: &Frontend, rtsps: Rtsp
     }
 }
 
-/// Which of the two addresses for RTSPS.
+/// Selects the ingestion or the distribution RTSPS address.
 type Rtsps = fn(&Tls) -> Option<SocketAddr>;
 
 fn by_stream(variable: &str, balance_factor: u32) -> String {

@@ -1,11 +1,12 @@
-//! Where servers lie in HAProxy's consistent hash: on 1600 places in a row, which start at the server's id. All balancers of a fleet
-//! give a server the same id, so that they lead a stream to the same node.
+//! Assigns server IDs, which determine the servers' positions on HAProxy's consistent hash ring. Each server occupies
+//! 1600 consecutive points, starting at one derived from its ID. All balancers give a server the same ID, so they route
+//! a stream to the same node.
 
 use std::collections::BTreeSet;
 
 use super::{Haproxy, Server};
 
-/// HAProxy multiplies an id by this, in 32 bits (lb_chash.c).
+/// HAProxy multiplies a server's ID by this, in 32-bit arithmetic (`lb_chash.c`).
 const PLACES: u32 = 1 << 12;
 
 impl Haproxy {
@@ -18,10 +19,10 @@ impl Haproxy {
     }
 }
 
-/// The consistent hash places a server by its id. By default that is its place in the list, so that one server less
-/// would move the streams of all that follow; from the name, it moves its own only.
+/// Derives a server's ID from its name. HAProxy's default ID is the position in the list, so removing one server would
+/// move the streams of all later ones.
 fn stable_id(name: &str, taken: &mut BTreeSet<u32>) -> u32 {
-    // FNV-1a folded to 20 bits: ids which differ above those only would lie on the same places.
+    // FNV-1a, folded to 20 bits. IDs that differ only in higher bits would get the same points.
     let hash = name.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     let mut id = (hash ^ (hash >> 20)) & 0xf_ffff;
     while id == 0 || !taken.insert(id) {
@@ -30,13 +31,14 @@ fn stable_id(name: &str, taken: &mut BTreeSet<u32>) -> u32 {
     id
 }
 
-/// What HAProxy hashes to this place, or to one of the next few: an id has 31 bits. So nearly all of a server's places are right.
+/// Returns an ID that HAProxy hashes to `point`, or to one of the next few points, because IDs are limited to 31 bits.
+/// Nearly all of the server's points then match those of other HAProxy versions.
 fn hashed_to(place: u32) -> u32 {
     (place..).map(before_hash).find(|id| (1..=i32::MAX as u32).contains(id)).unwrap_or(1)
 }
 
-/// The inverse of HAProxy's `full_hash`, step by step: one of Bob Jenkins's integer hashes
-/// (<http://burtleburtle.net/bob/hash/integer.html>), times a number.
+/// Inverts HAProxy's `full_hash` step by step. That function is one of Bob Jenkins's integer hashes
+/// (<http://burtleburtle.net/bob/hash/integer.html>), multiplied by a constant.
 const fn before_hash(hash: u32) -> u32 {
     let a = hash.wrapping_mul(inverse(3_221_225_473)) ^ 0xb55a_4f09;
     let a = (a ^ (a >> 16)).wrapping_sub(0xfd70_46c5).wrapping_mul(inverse(9));
@@ -50,7 +52,7 @@ const fn before_hash(hash: u32) -> u32 {
     (a ^ (a >> 19)).wrapping_sub(0x7ed5_5d16).wrapping_mul(inverse(4097))
 }
 
-/// Of an odd number, modulo 2^32, by Newton's method.
+/// Returns the multiplicative inverse of an odd number modulo 2^32, by Newton's method.
 const fn inverse(odd: u32) -> u32 {
     let (mut x, mut bits) = (odd, 3);
     while bits < 32 {
@@ -81,7 +83,7 @@ mod tests {
         let ids = |hashes_ids| Haproxy { hashes_ids, ..Haproxy::new("lb-1") }.with_ids(&list).map(|(_, id)| id);
         for (id, hashed) in ids(false).zip(ids(true)) {
             let apart = hash(hashed).wrapping_sub(id * PLACES);
-            assert!(apart < 40 && i32::try_from(hashed).is_ok(), "{id}: {apart} of 1600 places are others");
+            assert!(apart < 40 && i32::try_from(hashed).is_ok(), "{id}: {apart} of 1600 points differ");
         }
     }
 }

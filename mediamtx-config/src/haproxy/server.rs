@@ -1,4 +1,4 @@
-//! Servers of [`Haproxy`]: as lines of its file, and as commands for one that runs.
+//! Renders the servers of [`Haproxy`], both as lines of the configuration file and as commands for the runtime API.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -6,35 +6,37 @@ use std::net::SocketAddr;
 use super::{DistributionFrontends, HAS_WEIGHTS, Haproxy, Server, backend};
 use crate::setting;
 
-/// One server of one backend, as a HAProxy that runs is told of it (its Management Guide, 9.3, `add server`).
+/// One server of one backend, in the form needed to add it to a running HAProxy (Management Guide, section 9.3, `add
+/// server`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LiveServer {
     pub backend: &'static str,
-    /// The node's id.
+    /// The node's ID.
     pub name: String,
-    /// Its place in the consistent hash: made of the name, so that all balancers of a fleet lead a stream to the same node.
+    /// The server's position in the consistent hash. It is derived from the name, so all balancers route a stream to
+    /// the same node.
     pub id: u32,
     pub address: SocketAddr,
-    /// Where the node's agent answers agent checks.
+    /// The address of the node's agent-check port.
     pub agent: SocketAddr,
-    /// HAProxy speaks TLS with it.
+    /// Whether HAProxy connects to the server with TLS.
     pub tls: bool,
-    /// And asks for a certificate that it trusts.
+    /// Whether HAProxy verifies the server's certificate.
     pub is_verified: bool,
-    /// The command that adds it. It is in maintenance then, and its checks are off.
+    /// The command that adds the server. The new server starts in maintenance mode with its checks disabled.
     pub add: String,
 }
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Kind {
-    /// Or RTMP: both take the PROXY protocol.
+    /// RTSP or RTMP. Both accept the PROXY protocol.
     Rtsp,
     Http,
     Agent,
 }
 
 impl Haproxy {
-    /// Every server of every list, as [`Haproxy::render`] writes it, but for those whose address is a name.
+    /// Returns every server that [`Haproxy::render`] writes, except those whose address is a host name.
     pub fn live_servers(&self) -> Vec<LiveServer> {
         let agents = self.distribution.as_ref().and_then(DistributionFrontends::agents).unwrap_or_default();
         let backends = self.frontends().map(|(_, backend, kind, frontend)| (backend, &frontend.servers, kind));
@@ -44,7 +46,7 @@ impl Haproxy {
                 let Ok(address) = server.address.parse() else { continue };
                 let (name, agent, tls) = (server.name.clone(), server.agent, server.tls);
                 let is_verified = server.trusted.is_some();
-                // A command is one line, so what the agent is sent is one, too; its blanks are escaped.
+                // A runtime command must be one line, so `agent-send` is a single line too, with its spaces escaped.
                 let send = format!("{}/{backend}/{name} {HAS_WEIGHTS}", self.name).replace(' ', "\\ ");
                 let add = format!(
                     "add server {backend}/{name} {address} {} {}{}",
@@ -60,7 +62,8 @@ impl Haproxy {
 
     fn defaults(&self, kind: Kind) -> String {
         let (check, agent) = (setting::duration(self.check_interval), setting::duration(self.agent_interval));
-        // MediaMTX writes two lines into its log for each check: while all is well there are few, and a connection that fails brings the next.
+        // MediaMTX logs two lines per check, so healthy servers are checked rarely. A failed connection triggers a
+        // check immediately.
         let seldom =
             format!(" inter {} fastinter {check} downinter {check}", setting::duration(10 * self.check_interval));
         let inter =
@@ -68,7 +71,7 @@ impl Haproxy {
         let more = match kind {
             Kind::Rtsp if self.send_proxy => " send-proxy-v2 check-send-proxy",
             Kind::Rtsp | Kind::Http => "",
-            // It has to hear this balancer, too.
+            // Limit player requests, so that the port stays free for this balancer's agent checks.
             Kind::Agent => " maxconn 8",
         };
         format!("{HAS_WEIGHTS}{inter} fall 2 rise 1 agent-inter {agent}{more}")
@@ -90,7 +93,7 @@ fn checks(server: &Server, id: u32, send: &str) -> String {
     format!("id {id} check agent-check agent-addr {ip} agent-port {port} agent-send {send}")
 }
 
-/// Its certificate may be of any name.
+/// Returns the server's TLS options. The host name in the certificate is not checked.
 fn encryption(server: &Server) -> String {
     match &server.trusted {
         _ if !server.tls => String::new(),

@@ -1,17 +1,17 @@
-//! A `mediamtx.yml` as people write it, read as MediaMTX does: `yes` and `no` are truth values (`internal/conf/yamlwrapper`,
-//! v1.20.1).
+//! Parses a hand-written `mediamtx.yml` the way MediaMTX does. In particular, `yes` and `no` are booleans
+//! (`internal/conf/yamlwrapper`, v1.20.1).
 
 use granit_parser::{Event, Parser, ScalarStyle, Span};
 
 use super::{Map, Yaml};
 
-/// Deeper than any setting of MediaMTX.
+/// The nesting limit, which is deeper than any MediaMTX setting.
 const DEEPEST: usize = 16;
 
-/// One document that is a mapping, or nothing.
+/// Parses a single document that is a mapping or is empty.
 ///
 /// # Errors
-/// What is wrong, with its line.
+/// Returns the problem and its line number.
 pub(crate) fn parse(text: &str) -> Result<Map, String> {
     let mut events = Events { parser: Parser::new_from_str(text) };
     let mut whole = Map::default();
@@ -20,13 +20,13 @@ pub(crate) fn parse(text: &str) -> Result<Map, String> {
         match events.next()? {
             (Event::StreamEnd, _) => return Ok(whole),
             (Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd, _) => {}
-            (_, span) if documents > 0 => return Err(at(&span, "a second document begins; write one")),
+            (_, span) if documents > 0 => return Err(at(&span, "a second document starts here; the file must contain only one")),
             (event, span) => {
                 documents += 1;
                 whole = match events.value(event, &span, 0)? {
                     Yaml::Map(map) => map,
                     Yaml::Null => Map::default(),
-                    _ => return Err(at(&span, "is no setting; write for example \"logLevel: debug\"")),
+                    _ => return Err(at(&span, "expected a setting, such as \"logLevel: debug\"")),
                 };
             }
         }
@@ -45,13 +45,13 @@ impl<'a> Events<'a> {
     fn next(&mut self) -> Result<(Event<'a>, Span), String> {
         match self.parser.next() {
             Some(event) => event.map_err(|error| error.to_string()),
-            None => Err("ends too early".to_owned()),
+            None => Err("unexpected end of file".to_owned()),
         }
     }
 
     fn value(&mut self, event: Event<'a>, span: &Span, depth: usize) -> Result<Yaml, String> {
         if depth > DEEPEST {
-            return Err(at(span, "is nested too deeply"));
+            return Err(at(span, "nested too deeply"));
         }
         match event {
             Event::Scalar(text, ScalarStyle::Plain, ..) => Ok(plain(&text)),
@@ -71,17 +71,17 @@ impl<'a> Events<'a> {
                     let (key, span) = match self.next()? {
                         (Event::MappingEnd, _) => return Ok(Yaml::Map(map)),
                         (Event::Scalar(key, ..), span) => (key.into_owned(), span),
-                        (_, span) => return Err(at(&span, "is no name of a setting")),
+                        (_, span) => return Err(at(&span, "expected the name of a setting")),
                     };
                     if map.get(&key).is_some() {
-                        return Err(at(&span, &format!("{key} is there twice")));
+                        return Err(at(&span, &format!("duplicate key {key}")));
                     }
                     let (event, span) = self.next()?;
                     let value = self.value(event, &span, depth + 1)?;
                     map.put(&key, value);
                 }
             }
-            _ => Err(at(span, "an alias; write out what it stands for")),
+            _ => Err(at(span, "aliases are not supported; write out the value")),
         }
     }
 }
@@ -117,16 +117,16 @@ mod tests {
             "  \"a b\":\n    source: \"publisher\"\n    rpiCameraEV: 0.5\n  list:\n    - \"udp\"\n    - \"no\"\n"
         );
         assert_eq!(again(text), expected);
-        assert_eq!(again(expected), expected, "what is written is read back");
+        assert_eq!(again(expected), expected, "the output should round-trip");
         assert_eq!(again("# nothing yet\n"), "");
     }
 
     #[test]
     fn what_is_no_settings_file_names_its_line() {
         for (text, said) in [
-            ("a: 1\na: 2\n", "line 2: a is there twice"),
-            ("a: &x 1\nb: *x\n", "line 2: an alias"),
-            ("- a\n", "line 1: is no setting"),
+            ("a: 1\na: 2\n", "line 2: duplicate key a"),
+            ("a: &x 1\nb: *x\n", "line 2: aliases"),
+            ("- a\n", "line 1: expected a setting"),
             ("a: 1\n---\nb: 2\n", "line 3: a second document"),
             ("a: [1\nb: 2\n", "line"),
             ("a: \"x\n", "line"),

@@ -1,4 +1,4 @@
-//! The rendered `haproxy.cfg` in the real HAProxy, before servers that only say their name.
+//! Runs the rendered `haproxy.cfg` in the real HAProxy, in front of mock servers that respond with their own name.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -15,19 +15,19 @@ use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtspEncryption, 
 use crate::server;
 use crate::support::{Folder, Running, free, program, read_head, run, wait_for};
 
-/// Only a failure waits so long, and a machine may be busy.
+/// Generous, because the machine may be busy. Only a failing test waits this long.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A server that answers everything with its name, and the agent beside it.
+/// A mock server that answers every request with its name, together with a mock agent.
 pub struct Node {
     pub name: &'static str,
     address: SocketAddr,
     agent: SocketAddr,
-    /// The server takes requests, and says nothing.
+    /// Whether the server reads requests without responding.
     is_silent: Arc<AtomicBool>,
-    /// What the agent answers.
+    /// The agent's response to agent checks.
     word: Arc<Mutex<&'static str>>,
-    /// What HAProxy has sent to the agent.
+    /// The distinct `agent-send` messages that the agent has received.
     pollers: Arc<Mutex<BTreeSet<String>>>,
 }
 
@@ -55,7 +55,7 @@ impl Node {
                         let asked = request.split(' ').nth(1).unwrap_or_default();
                         let from = header(&request, "X-Forwarded-For").unwrap_or_default();
                         let cookie = header(&request, "Cookie").unwrap_or("none");
-                        // As MediaMTX says where a session is to be had.
+                        // Return a session URL, as MediaMTX does.
                         let session = match asked.ends_with("/index.m3u8") {
                             true => format!("{asked}?cookieCheck=1"),
                             false => format!("{asked}/of-{name}"),
@@ -95,7 +95,7 @@ impl Node {
         *self.word.lock().unwrap() = word;
     }
 
-    /// As if its machine had lost its power: nobody refuses a connection either.
+    /// Simulates a power loss: the server stops responding but does not refuse connections.
     pub fn vanish(&self) {
         self.is_silent.store(true, Ordering::Relaxed);
     }
@@ -112,13 +112,13 @@ pub fn balancer(haproxy: &Path, folder: &Folder, settings: &Haproxy, nodes: &[No
 pub fn with_file(haproxy: &Path, folder: &Folder, text: &str, nodes: &[Node]) -> Running {
     let file = folder.write("haproxy.cfg", text);
     let running = Running::start(Command::new(haproxy).args(["-db", "-q", "-f"]).arg(&file));
-    wait_for("every agent was asked", PATIENCE, || {
+    wait_for("every agent to be polled", PATIENCE, || {
         nodes.iter().all(|node| !node.pollers.lock().unwrap().is_empty()).then_some(())
     });
     running
 }
 
-/// What HAProxy answers at its stats socket.
+/// Sends a command to HAProxy's stats socket and returns the response.
 fn tell(socket: &Path, command: &str) -> String {
     let mut stats = UnixStream::connect(socket).unwrap();
     stats.write_all(format!("{command}\n").as_bytes()).unwrap();
@@ -128,14 +128,14 @@ fn tell(socket: &Path, command: &str) -> String {
 }
 
 pub fn connect(address: SocketAddr) -> TcpStream {
-    let stream = wait_for("the balancer listens", PATIENCE, || TcpStream::connect(address).ok());
+    let stream = wait_for("the balancer to listen", PATIENCE, || TcpStream::connect(address).ok());
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream
 }
 
-/// Sends a request and gives the answer's head.
+/// Sends a request and returns the response headers.
 pub fn ask(stream: &mut TcpStream, request: &str) -> Option<String> {
-    // In one piece, or the second waits for the first to be acknowledged.
+    // Use a single write, because Nagle's algorithm would delay a second one.
     stream.write_all(format!("{request}\r\n\r\n").as_bytes()).ok()?;
     read_head(stream)
 }
@@ -146,7 +146,7 @@ pub fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
 }
 
 fn node_of(head: Option<String>) -> String {
-    header(&head.expect("an answer"), "X-Node").expect("a node's answer").to_owned()
+    header(&head.expect("a response"), "X-Node").expect("a node's answer").to_owned()
 }
 
 pub fn rtsp(balancer: SocketAddr, path: &str) -> (TcpStream, String) {
@@ -176,7 +176,7 @@ fn readers_of_one_stream_meet_on_one_node_whatever_their_query_and_a_drain_cuts_
     let bind = free();
     settings.agent_interval = Duration::from_millis(200);
     let frontend = Frontend { bind, servers: listed(&nodes) };
-    // At 150 %, three servers share two connections as one each: so few would never meet.
+    // At 150 %, two connections among three servers would already be spread, so disable the load bound.
     let balance_factor = 10_000;
     settings.distribution =
         Some(DistributionFrontends { balance_factor, ..DistributionFrontends::rtsp_only(frontend) });
@@ -187,15 +187,15 @@ fn readers_of_one_stream_meet_on_one_node_whatever_their_query_and_a_drain_cuts_
     for path in ["site/cam1?worker=w1&leg=l1", "site/cam1?worker=w2&leg=l2", "site/cam1/"] {
         assert_eq!(rtsp(bind, path).1, home, "{path}");
     }
-    assert!(asked.elapsed() < Duration::from_secs(3), "readers are held up");
+    assert!(asked.elapsed() < Duration::from_secs(3), "readers should not be delayed");
     let apart: BTreeSet<String> =
         (0..20).map(|leg| rtsp(bind, &format!("site/cam1?worker=w1&leg=l{leg}&apart")).1).collect();
     assert_eq!(apart.len(), 3, "{apart:?}");
-    // The whole path is the key: were it `site` alone, all of these would meet.
+    // The key is the whole path. If it were only `site`, all of these would reach one node.
     let spread: BTreeSet<String> = (0..20).map(|camera| rtsp(bind, &format!("site/cam{camera}")).1).collect();
     assert_eq!(spread.len(), 3, "{spread:?}");
 
-    // A request line that comes in two pieces has the same key.
+    // A request line that arrives in two segments yields the same key.
     let mut halves = connect(bind);
     halves.set_nodelay(true).unwrap();
     write!(halves, "OPTIONS rtsp://{bind}/site/ca").unwrap();
@@ -206,10 +206,10 @@ fn readers_of_one_stream_meet_on_one_node_whatever_their_query_and_a_drain_cuts_
     let expected = format!("lb-1/distribution_rtsp/{home}\nweight 100\n");
     assert_eq!(drained.pollers.lock().unwrap().iter().collect::<Vec<_>>(), [&expected]);
     drained.say("drain");
-    wait_for("new readers go elsewhere", PATIENCE, || (rtsp(bind, "site/cam1").1 != home).then_some(()));
-    assert_eq!(node_of(ask(&mut first, "OPTIONS * RTSP/1.0\r\nCSeq: 2")), home, "the connection it had goes on");
+    wait_for("new readers to go elsewhere", PATIENCE, || (rtsp(bind, "site/cam1").1 != home).then_some(()));
+    assert_eq!(node_of(ask(&mut first, "OPTIONS * RTSP/1.0\r\nCSeq: 2")), home, "the existing connection should continue");
     drained.say("ready up 100%");
-    wait_for("it is back", PATIENCE, || (rtsp(bind, "site/cam1").1 == home).then_some(()));
+    wait_for("the node to return to service", PATIENCE, || (rtsp(bind, "site/cam1").1 == home).then_some(()));
 }
 
 #[test]
@@ -230,10 +230,10 @@ fn with_the_state_of_before_a_new_haproxy_sends_nobody_to_a_drained_server() {
     let home = rtsp(bind, "site/cam1").1;
     let drained = nodes.iter().find(|node| node.name == home).unwrap();
     drained.say("drain");
-    wait_for("new readers go elsewhere", PATIENCE, || (rtsp(bind, "site/cam1").1 != home).then_some(()));
+    wait_for("new readers to go elsewhere", PATIENCE, || (rtsp(bind, "site/cam1").1 != home).then_some(()));
     std::fs::write(&state, tell(&socket, "show servers state")).unwrap();
     drop(before);
-    // Its agent is away, too.
+    // The node's agent is down too.
     drained.say("");
     let _after = balancer(&haproxy, &folder, &settings, &nodes);
     for camera in 0..20 {
@@ -241,7 +241,7 @@ fn with_the_state_of_before_a_new_haproxy_sends_nobody_to_a_drained_server() {
     }
 }
 
-/// A certificate of this name that vouches for itself, with its key.
+/// Creates a self-signed certificate, and returns the path of a PEM file that also contains its key.
 fn certificate(folder: &Folder) -> Option<String> {
     let openssl = program("openssl")?;
     let [key, certificate, both] =
@@ -326,7 +326,7 @@ fn a_worker_asks_all_agents_in_turn_and_orders_none() {
     settings.agents = Some(Frontend { bind, servers: listed(&nodes) });
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
     let says = |asked: &str| {
-        ask(&mut connect(bind), &format!("{asked} HTTP/1.1\r\nHost: live\r\nContent-Length: 0")).expect("an answer")
+        ask(&mut connect(bind), &format!("{asked} HTTP/1.1\r\nHost: live\r\nContent-Length: 0")).expect("a response")
     };
     for asked in ["GET /v1/events?workers=anpr-1", "POST /v1/worker-reports", "GET /v1/playback/site/cam1?node=ing-1"] {
         let answered: BTreeSet<String> = (0..4).map(|_| node_of(Some(says(asked)))).collect();
@@ -365,7 +365,7 @@ fn a_server_is_told_its_clients_own_address() {
     let servers = vec![Server::new("ing-2", rendered.common.rtsp, nodes[0].agent)];
     settings.ingestion = Some(Frontend { bind, servers });
     let said = tell(&socket, &settings.live_servers()[0].add);
-    assert!(said.contains("New server registered"), "while HAProxy runs: {said}");
+    assert!(said.contains("New server registered"), "adding a server at runtime failed: {said}");
 }
 
 #[test]
@@ -395,7 +395,7 @@ fn a_server_that_speaks_tls_only_is_checked_and_reached_through_it() {
         let column = rows.next()?.iter().position(|name| *name == "check_status")?;
         Some(rows.find(|row| row.get(1) == Some(&"ing-1"))?.get(column)?.ends_with("L7OK"))
     };
-    wait_for("HAProxy's own check passes", PATIENCE, || checked().filter(|passed| *passed));
+    wait_for("HAProxy's health check to pass", PATIENCE, || checked().filter(|passed| *passed));
     let answer = ask(&mut connect(bind), &format!("OPTIONS rtsp://{bind}/cam1 RTSP/1.0\r\nCSeq: 1"));
     assert!(answer.as_ref().is_some_and(|answer| answer.starts_with("RTSP/1.0 200 ")), "{answer:?}");
 }

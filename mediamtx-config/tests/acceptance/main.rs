@@ -1,7 +1,7 @@
-//! What the real programs make of the rendered files: `haproxy`, `mediamtx` (or `$MEDIAMTX_BIN`) and `ffmpeg`.
+//! Acceptance tests that run the rendered files in the real `haproxy`, `mediamtx` (or `$MEDIAMTX_BIN`) and `ffmpeg`.
 //!
-//! A test whose program is absent says so on stderr and passes; see `support::program`.
-#![expect(clippy::disallowed_methods, reason = "real processes: their tests wait in real time, with bounds")]
+//! If a program is not installed, its tests print a notice to stderr and pass. See `support::program`.
+#![expect(clippy::disallowed_methods, reason = "these tests drive real processes, so they wait in real time with timeouts")]
 
 mod balancer;
 mod players;

@@ -1,4 +1,4 @@
-//! HLS and WHEP in the real HAProxy: where players are sent, and what holds them there.
+//! Tests of HLS and WHEP in the real HAProxy: which node a player is sent to, and how its session stays there.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,7 +13,7 @@ use crate::support::{Folder, free, get, program, wait_for};
 fn http(balancer: SocketAddr, method: &str, path: &str, cookie: &str) -> (String, Option<String>) {
     let cookie = if cookie.is_empty() { String::new() } else { format!("Cookie: {cookie}\r\n") };
     let request = format!("{method} {path} HTTP/1.1\r\nHost: live\r\n{cookie}Content-Length: 0");
-    let head = ask(&mut connect(balancer), &request).expect("an answer");
+    let head = ask(&mut connect(balancer), &request).expect("a response");
     (header(&head, "X-Node").expect("a node").to_owned(), header(&head, "Set-Cookie").map(str::to_owned))
 }
 
@@ -33,26 +33,26 @@ fn an_hls_viewer_without_cookies_is_held_by_the_address_that_its_session_has() {
     let folder = Folder::new("hls-address");
     let (bind, settings, nodes) = hls_only();
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
-    let get = |path: &str| ask(&mut connect(bind), &format!("GET {path} HTTP/1.1\r\nHost: live")).expect("an answer");
+    let get = |path: &str| ask(&mut connect(bind), &format!("GET {path} HTTP/1.1\r\nHost: live")).expect("a response");
 
     let opened = get("/site/cam1/index.m3u8");
     let home = header(&opened, "X-Node").expect("a node");
-    // Relative: a web server in front may have all of this in a folder.
-    let address = header(&opened, "Location").and_then(|to| to.strip_prefix("./")).expect("a session's address");
+    // The redirect is relative, because a reverse proxy may add a path prefix.
+    let address = header(&opened, "Location").and_then(|to| to.strip_prefix("./")).expect("a session URL");
     let address = &format!("/site/cam1/{address}");
-    // So a browser asks on the page of another site, before it shows a login there.
+    // CORS preflight requests must not use up the one-time URL.
     (0..2).for_each(|_| drop(http(bind, "OPTIONS", address, "")));
     let followed = get(address);
-    assert_eq!(header(&followed, "X-Node"), Some(home), "it is followed once");
+    assert_eq!(header(&followed, "X-Node"), Some(home), "the session URL should work once");
     assert_eq!(header(&followed, "X-From"), Some("127.0.0.1"));
     let (_, session) = header(&followed, "X-Asked").and_then(|asked| asked.split_once('?')).expect("a query");
     let playlist = format!("/site/cam1/video1_stream.m3u8?{session}&session=1");
     nodes.iter().find(|node| node.name == home).unwrap().say("drain");
-    wait_for("new viewers go elsewhere", PATIENCE, || {
+    wait_for("new viewers to go elsewhere", PATIENCE, || {
         (header(&get("/site/cam1/index.m3u8"), "X-Node") != Some(home)).then_some(())
     });
-    assert_eq!(header(&get(&playlist), "X-Node"), Some(home), "its playlists go on");
-    // MediaMTX writes the query anew, and some names of nodes with it.
+    assert_eq!(header(&get(&playlist), "X-Node"), Some(home), "the session should stay on its node");
+    // MediaMTX re-encodes the query string, which percent-encodes some node names.
     let encoded: String = home.bytes().map(|byte| format!("%{byte:02X}")).collect();
     let encoded = playlist.replace(&format!("mtxfleet={home}"), &format!("mtxfleet={encoded}"));
     assert_ne!(encoded, playlist);
@@ -65,22 +65,22 @@ fn an_hls_viewer_without_cookies_is_held_by_the_address_that_its_session_has() {
         let playlist = playlist.replace("mtxfleet_from=127.0.0.1", &format!("mtxfleet_from={opened_from}"));
         assert_eq!(header(&get(&playlist), "X-From"), Some(told), "{playlist}");
     }
-    // Also where the cookie is that of another session, in another window.
+    // The URL wins over a cookie from another session in another window.
     let other = nodes.iter().find(|node| node.name != home).unwrap().name;
     let cookies = format!("Cookie: MTXFLEET_HLS={other}; hlsSession=2");
     let asked =
-        ask(&mut connect(bind), &format!("GET {playlist} HTTP/1.1\r\nHost: live\r\n{cookies}")).expect("an answer");
+        ask(&mut connect(bind), &format!("GET {playlist} HTTP/1.1\r\nHost: live\r\n{cookies}")).expect("a response");
     assert_eq!(header(&asked, "X-Node"), Some(home));
-    assert_eq!(header(&asked, "X-Cookie"), Some("none"), "MediaMTX would take it for that session");
-    // A player that opens its next session by the old address, at once or later.
+    assert_eq!(header(&asked, "X-Cookie"), Some("none"), "MediaMTX would otherwise use the cookie's session");
+    // A player that reuses the old URL for its next session, immediately or later, is redirected.
     let again = get(address);
     assert_eq!(header(&again, "Location"), Some("index.m3u8?"));
-    assert_eq!(header(&again, "Access-Control-Allow-Origin"), Some("*"), "or the page of another site cannot follow");
+    assert_eq!(header(&again, "Access-Control-Allow-Origin"), Some("*"), "cross-site pages need this to follow the redirect");
     let old =
         get(&format!("/site/cam1/index.m3u8?cookieCheck=1&mtxfleet={home}&mtxfleet_at=1&mtxfleet_from=::1&jwt=x"));
     assert_eq!(header(&old, "Location"), Some("index.m3u8?&jwt=x"), "{old}");
     let slashes = get("//other.example/index.m3u8?mtxfleet=a&mtxfleet_at=1");
-    assert_eq!(header(&slashes, "Location"), Some("index.m3u8?"), "to no other site");
+    assert_eq!(header(&slashes, "Location"), Some("index.m3u8?"), "the redirect must not lead to another site");
 }
 
 #[test]
@@ -90,11 +90,11 @@ fn where_a_session_has_ended_mediamtxs_page_gets_a_playlist_that_is_none_so_that
     let (bind, settings, nodes) = hls_only();
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
     let (status, head, body) =
-        get(bind, "/locked/cam1/video1_stream.m3u8?page=mediamtx&session=1", "").expect("an answer");
+        get(bind, "/locked/cam1/video1_stream.m3u8?page=mediamtx&session=1", "").expect("a response");
     assert_eq!((status, header(&head, "Access-Control-Allow-Origin")), (200, Some("*")), "{head}");
     assert_eq!(body, b"This session has ended.");
     for asked in ["index.m3u8", "video1_stream.m3u8?session=1", "video1_part7.mp4?page=mediamtx&session=1"] {
-        let (status, ..) = get(bind, &format!("/locked/cam1/{asked}"), "").expect("an answer");
+        let (status, ..) = get(bind, &format!("/locked/cam1/{asked}"), "").expect("a response");
         assert_eq!(status, 401, "{asked}");
     }
 }
@@ -107,7 +107,7 @@ fn a_node_that_its_agent_calls_down_keeps_its_sessions_and_says_that_it_leaves()
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
     let home = http(bind, "GET", "/cam1/index.m3u8", "").0;
     nodes.iter().find(|node| node.name == home).unwrap().say("down");
-    wait_for("new viewers go elsewhere", PATIENCE, || {
+    wait_for("new viewers to go elsewhere", PATIENCE, || {
         (http(bind, "GET", "/cam1/index.m3u8", "").0 != home).then_some(())
     });
     for asked in ["/cam1/video1_stream.m3u8", "/mtxfleet/leaving"] {
@@ -120,7 +120,7 @@ fn who_comes_to_a_node_whose_machine_vanished_is_soon_at_another() {
     let Some(haproxy) = program("haproxy") else { return };
     let folder = Folder::new("vanished");
     let (bind, settings, nodes) = hls_only();
-    // A second is long.
+    // Shorten the timeout to keep the test fast.
     let text = settings.render().unwrap().replace("set-timeout server 1s", "set-timeout server 100ms");
     let _balancer = with_file(&haproxy, &folder, &text, &nodes);
     let home = http(bind, "GET", "/cam1/index.m3u8", "").0;
@@ -129,7 +129,7 @@ fn who_comes_to_a_node_whose_machine_vanished_is_soon_at_another() {
     for (asked, more) in
         [("GET /cam1/index.m3u8", ""), ("OPTIONS /cam1/index.m3u8", preflight), ("GET /cam1/hls.min.js", "")]
     {
-        // The others may be slow, too, where the machine is busy.
+        // Retry, because the other nodes may also miss the timeout on a busy machine.
         wait_for(asked, PATIENCE, || {
             let head = ask(&mut connect(bind), &format!("{asked} HTTP/1.1\r\nHost: live{more}"))?;
             header(&head, "X-Node").is_some_and(|node| node != home).then_some(())
@@ -155,7 +155,7 @@ fn an_hls_viewer_stays_on_a_draining_node_until_it_opens_a_new_session() {
 
     let (home, cookie) = http(bind, "GET", "/site/cam1/index.m3u8", "");
     let cookie = cookie.expect("a cookie");
-    assert_eq!(cookie, format!("MTXFLEET_HLS={home}"), "without a path it holds for this stream's folder only");
+    assert_eq!(cookie, format!("MTXFLEET_HLS={home}"), "without a Path attribute, the cookie applies only to this stream");
     let playlist = "/site/cam1/video1_stream.m3u8";
     let (whep_home, whep_cookie) = http(whep, "POST", "/site/cam1/whep", "");
     assert_eq!(whep_cookie, Some(format!("MTXFLEET_WHEP={whep_home}")));
@@ -163,16 +163,16 @@ fn an_hls_viewer_stays_on_a_draining_node_until_it_opens_a_new_session() {
     for node in nodes.iter().filter(|node| node.name == home || node.name == whep_home) {
         node.say("drain");
     }
-    wait_for("new viewers go elsewhere", PATIENCE, || {
+    wait_for("new viewers to go elsewhere", PATIENCE, || {
         (http(bind, "GET", "/site/cam1/index.m3u8", "").0 != home).then_some(())
     });
-    assert_eq!(http(bind, "GET", playlist, &cookie).0, home, "its playlists go on");
+    assert_eq!(http(bind, "GET", playlist, &cookie).0, home, "the session should stay on its node");
     let (next, next_cookie) = http(bind, "GET", "/site/cam1/index.m3u8", &cookie);
     assert_ne!(next, home);
     assert_eq!(next_cookie, Some(format!("MTXFLEET_HLS={next}")));
 
     let whep_cookie = format!("MTXFLEET_WHEP={whep_home}");
-    wait_for("new WHEP sessions go elsewhere", PATIENCE, || {
+    wait_for("new WHEP sessions to go elsewhere", PATIENCE, || {
         (http(whep, "POST", "/site/cam1/whep", &whep_cookie).0 != whep_home).then_some(())
     });
     for (frontend, page, cookie, home) in [
@@ -183,9 +183,9 @@ fn an_hls_viewer_stays_on_a_draining_node_until_it_opens_a_new_session() {
         let (node, new_cookie) = http(frontend, "GET", page, cookie);
         assert!(node != *home && new_cookie.is_none(), "{page}, loaded again: {node} {new_cookie:?}");
     }
-    assert_eq!(http(whep, "PATCH", "/site/cam1/whep/0f3a", &whep_cookie).0, whep_home, "its session goes on");
+    assert_eq!(http(whep, "PATCH", "/site/cam1/whep/0f3a", &whep_cookie).0, whep_home, "the session should stay on its node");
     let session = format!("/site/cam1/whep/0f3a?mtxfleet={whep_home}");
-    assert_eq!(http(whep, "PATCH", &session, "").0, whep_home, "without a cookie, too");
+    assert_eq!(http(whep, "PATCH", &session, "").0, whep_home, "the session should stay on its node without a cookie too");
 }
 
 #[test]
@@ -203,13 +203,13 @@ fn a_streams_address_shows_our_player_once_mediamtx_lets_somebody_in() {
     });
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
     for (bind, kind) in [(hls, "hls"), (whep, "whep")] {
-        let (status, head, body) = get(bind, "/site/cam1/?jwt=x", "").expect("an answer");
+        let (status, head, body) = get(bind, "/site/cam1/?jwt=x", "").expect("a response");
         assert_eq!((status, header(&head, "Cache-Control")), (200, Some("no-cache")), "{head}");
         let shown = String::from_utf8(body).unwrap();
         assert!(shown.contains(&format!("mtxfleet.page('{kind}')")), "{shown}");
-        assert!(shown.contains("<script src=mtxfleet/player.js>"), "beneath the stream, wherever that is: {shown}");
+        assert!(shown.contains("<script src=mtxfleet/player.js>"), "the script URL should be relative to the stream: {shown}");
         for (path, status) in [("/site/cam1/?jwt=x&page=mediamtx", 200), ("/locked/cam1/", 401), ("/cam1/a.js", 200)] {
-            let (said, head, _) = get(bind, path, "").expect("an answer");
+            let (said, head, _) = get(bind, path, "").expect("a response");
             assert_eq!((said, header(&head, "X-Node")), (status, Some("dist-1")), "{path}: {head}");
         }
     }
@@ -228,7 +228,7 @@ fn a_player_is_told_its_node_by_the_sessions_address_and_asks_that_nodes_agent()
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
 
     let opened =
-        ask(&mut connect(bind), "POST /site/cam1/whep HTTP/1.1\r\nHost: live\r\nContent-Length: 0").expect("an answer");
+        ask(&mut connect(bind), "POST /site/cam1/whep HTTP/1.1\r\nHost: live\r\nContent-Length: 0").expect("a response");
     let home = header(&opened, "X-Node").expect("a node");
     assert_eq!(header(&opened, "Location"), Some(&*format!("./whep/of-{home}?mtxfleet={home}")));
     for node in nodes.iter().map(|node| node.name) {
@@ -249,7 +249,7 @@ fn the_first_viewers_of_a_stream_meet_its_rtsp_readers_and_those_of_a_popular_on
     let mut settings = Haproxy::new("lb-1");
     let (bind, hls, whep) = (free(), free(), free());
     settings.distribution = Some(DistributionFrontends {
-        // Two connections would else be on two servers.
+        // Disable the load bound, which would otherwise spread even two connections.
         balance_factor: 10_000,
         hls: Some(Frontend { bind: hls, servers: listed(&web) }),
         whep: Some(Frontend { bind: whep, servers: listed(&web) }),
@@ -269,13 +269,13 @@ fn the_first_viewers_of_a_stream_meet_its_rtsp_readers_and_those_of_a_popular_on
     let (mut viewers, mut apart) = (BTreeMap::<String, usize>::new(), 0);
     for pair in 0..300 {
         let by_webrtc = || http(whep, "POST", "/gate/whep", "").0;
-        // The first hundred come by WebRTC alone.
+        // The first 100 viewers all use WebRTC.
         let two = [by_webrtc(), if pair < 50 { by_webrtc() } else { http(hls, "GET", "/gate/index.m3u8", "").0 }];
         apart += usize::from(two[0] != two[1]);
         two.into_iter().for_each(|node| *viewers.entry(node).or_default() += 1);
     }
     assert!(viewers.len() == 3 && viewers.values().all(|here| *here <= 350), "{viewers:?}");
-    assert!(apart <= 600 / 50, "{apart} of 300 pairs were parted, and not only where the next fifty begin");
+    assert!(apart <= 600 / 50, "{apart} of 300 pairs were split, which should happen only between groups of 50");
 }
 
 #[test]
@@ -287,12 +287,12 @@ fn a_stream_that_was_popular_has_its_players_at_home_again() {
     let whep = free();
     let unused = Frontend { bind: free(), servers: Vec::new() };
     settings.distribution = Some(DistributionFrontends {
-        // Two requests would else be on two servers.
+        // Disable the load bound, which would otherwise spread even two requests.
         balance_factor: 10_000,
         whep: Some(Frontend { bind: whep, servers: listed(&nodes) }),
         ..DistributionFrontends::rtsp_only(unused)
     });
-    // An hour is long.
+    // Shorten the one-hour window to keep the test fast.
     let text = settings.render().unwrap().replace("(1h)", "(100ms)");
     let _balancer = with_file(&haproxy, &folder, &text, &nodes);
     let came = |camera: usize| http(whep, "POST", &format!("/cam{camera}/whep"), "").0;
@@ -327,6 +327,6 @@ fn odd_addresses_are_answered_and_slow_clients_hold_nobody_up() {
             assert!(node.starts_with("dist-"), "{method} {folder}/{file}: {node}");
         }
         let named = format!("{folder}/video1_stream.m3u8?mtxfleet=gone&mtxfleet_at=soon");
-        assert!(http(hls, "GET", &named, "").0.starts_with("dist-"), "of a server that is gone: {named}");
+        assert!(http(hls, "GET", &named, "").0.starts_with("dist-"), "a URL that names a removed server should still be served: {named}");
     }
 }

@@ -1,4 +1,4 @@
-//! The rendered `mediamtx.yml` in the real MediaMTX.
+//! Runs the rendered `mediamtx.yml` in the real MediaMTX.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -13,14 +13,14 @@ use serde_json::Value;
 
 use crate::support::{Folder, Running, free, get, program, read_head, run, wait_for};
 
-/// Only a failure waits so long, and a machine may be busy.
+/// Generous, because the machine may be busy. Only a failing test waits this long.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn fleet() -> Credential {
     Credential::new("fleet", "0123456789abcdef0123456789abcdef")
 }
 
-/// `fleet:0123456789abcdef0123456789abcdef`
+/// Basic credentials for `fleet:0123456789abcdef0123456789abcdef`.
 const AS_FLEET: &str = "Authorization: Basic ZmxlZXQ6MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=\r\n";
 
 pub fn ingestion(folder: &Folder) -> IngestionServer {
@@ -41,7 +41,7 @@ fn distribution(resolver: SocketAddr) -> DistributionServer {
 pub fn start(mediamtx: &Path, folder: &Folder, name: &str, text: &str, api: SocketAddr) -> Running {
     let file = folder.write(name, text);
     let running = Running::start(Command::new(mediamtx).arg(&file).current_dir(&folder.0));
-    wait_for("MediaMTX answers", PATIENCE, || get(api, "/v3/info", AS_FLEET).filter(|(status, ..)| *status == 200));
+    wait_for("MediaMTX to respond", PATIENCE, || get(api, "/v3/info", AS_FLEET).filter(|(status, ..)| *status == 200));
     running
 }
 
@@ -51,7 +51,7 @@ pub fn json(api: SocketAddr, path: &str) -> Value {
     serde_json::from_slice(&body).unwrap()
 }
 
-/// Every listening TCP and bound UDP socket of a process, as `tcp 127.0.0.1:8554`, by /proc.
+/// Lists a process's listening TCP and bound UDP sockets from `/proc`, in the form `tcp 127.0.0.1:8554`.
 fn listeners(pid: u32) -> BTreeSet<String> {
     let mut inodes = BTreeSet::new();
     for descriptor in std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten() {
@@ -101,7 +101,7 @@ fn an_ingestion_node_runs_with_what_was_asked_and_opens_nothing_else() {
     assert_eq!(
         listeners(running.0.id()),
         expected(&[server.common.rtsp, server.common.api, server.common.metrics, playback], &[]),
-        "what was not asked for must be off"
+        "only the configured ports should be open"
     );
     let off = Value::from(false);
     assert_holds(
@@ -164,13 +164,14 @@ fn a_distribution_node_opens_hls_and_webrtc_only_when_asked() {
             ("record", false.into()),
         ],
     );
-    assert_eq!(get(server.common.api, "/v3/info", "").unwrap().0, 401, "without a credential, from loopback too");
+    assert_eq!(get(server.common.api, "/v3/info", "").unwrap().0, 401, "credentials are required even on loopback");
     let foreign = format!("Origin: http://elsewhere.example\r\n{AS_FLEET}");
     let (status, head, _) = get(server.common.api, "/v3/info", &foreign).unwrap();
     assert!(status == 200 && !head.to_lowercase().contains("access-control-allow-origin"), "{head}");
 }
 
-/// Answers every DESCRIBE with 302 to `owner`; says on the channel which request lines came.
+/// Starts a mock resolver that redirects every DESCRIBE to `owner`. The channel yields the request lines that it
+/// receives.
 fn responder(owner: SocketAddr) -> (SocketAddr, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -216,7 +217,7 @@ fn a_camera_reaches_a_reader_through_the_resolver_and_can_be_played_back() {
     let arguments = "-v error -re -f lavfi -i testsrc2=size=160x120:rate=25 -c:v libx264 -preset ultrafast -g 25 -f rtsp \
                      -rtsp_transport tcp";
     let _camera = Running::start(Command::new(&ffmpeg).args(arguments.split_whitespace()).arg(&publish));
-    wait_for("the camera is there", PATIENCE, || {
+    wait_for("the camera to be available", PATIENCE, || {
         (json(owner.common.api, "/v3/paths/list")["items"][0]["available"] == true).then_some(())
     });
 
@@ -231,7 +232,7 @@ fn a_camera_reaches_a_reader_through_the_resolver_and_can_be_played_back() {
     assert_eq!(asked, format!("DESCRIBE rtsp://{resolver}/site/cam1?pull=dist-1 RTSP/1.0"), "no credential in the URL");
     let sessions = json(owner.common.api, "/v3/rtspsessions/list");
     let pull = sessions["items"].as_array().unwrap().iter().find(|session| session["state"] == "read").unwrap();
-    // The resolver's question carries the source's query, the pull that follows carries Location's.
+    // The request to the resolver has the source's query string, but the pull has the one from `Location`.
     assert_holds(
         pull,
         &[("path", "site/cam1".into()), ("query", "pull=from-location".into()), ("user", "fleet".into())],
@@ -239,7 +240,7 @@ fn a_camera_reaches_a_reader_through_the_resolver_and_can_be_played_back() {
 
     let (anonymous, _) =
         run(&ffprobe, &["-v", "error", "-rtsp_transport", "tcp", &format!("rtsp://{}/site/cam1", owner.common.rtsp)]);
-    assert!(!anonymous, "nobody but the fleet reads on an ingestion node");
+    assert!(!anonymous, "only the fleet's user may read on this ingestion node");
 
     let playback = owner.recording.as_ref().unwrap().playback;
     assert_eq!(get(playback, "/list?path=site/cam1", "").unwrap().0, 401);

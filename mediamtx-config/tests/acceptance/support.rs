@@ -1,4 +1,4 @@
-//! Processes that end with their test, free ports, bounded waits, and HTTP in a few lines.
+//! Helpers for the acceptance tests: child processes, free ports, waiting with a timeout, and a minimal HTTP client.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -7,7 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// The program's path, or a loud line that the test is skipped, also among the notes that `make test` ends with.
+/// Returns the path of a program. If it is missing, prints a prominent skip notice and adds it to the notes that `make
+/// test` prints at the end.
 pub fn program(name: &str) -> Option<PathBuf> {
     let named = std::env::var_os(format!("{}_BIN", name.to_uppercase())).map(PathBuf::from);
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -18,7 +19,7 @@ pub fn program(name: &str) -> Option<PathBuf> {
     );
     let found = candidates.into_iter().find(|candidate| candidate.is_file());
     if found.is_none() {
-        // Straight to the descriptor: the harness captures what `eprintln!` says in a test that passes.
+        // Write to the file descriptor directly, because the test harness captures `eprintln!` in passing tests.
         let line = format!(
             "\n*** SKIPPED: {name} is not on PATH nor in ${}_BIN; nothing was verified ***\n\n",
             name.to_uppercase()
@@ -36,7 +37,7 @@ pub fn program(name: &str) -> Option<PathBuf> {
     found
 }
 
-/// A process, killed when this value is dropped.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Running(pub Child);
 
@@ -53,7 +54,7 @@ impl Drop for Running {
     }
 }
 
-/// A folder of this test alone, removed at its end.
+/// A temporary directory for one test, which is removed on drop.
 #[derive(Debug)]
 pub struct Folder(pub PathBuf);
 
@@ -77,14 +78,14 @@ impl Drop for Folder {
     }
 }
 
-/// A loopback address that nobody listens on, and that no other test of this process is given: below the ports that Linux
-/// gives to outgoing connections.
+/// Returns a free loopback address that no other test in this process will get. The port is below Linux's ephemeral
+/// range.
 pub fn free() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {
         let number = std::process::id().wrapping_mul(50) + NEXT.fetch_add(1, Ordering::Relaxed);
         let port = 20_000 + (number % 12_000) as u16;
-        // Some servers listen at every address, by either protocol.
+        // Check both TCP and UDP on all interfaces, because some servers listen that way.
         let any = ([0, 0, 0, 0], port);
         if TcpListener::bind(SocketAddr::from(any)).is_ok() && UdpSocket::bind(SocketAddr::from(any)).is_ok() {
             return ([127, 0, 0, 1], port).into();
@@ -98,12 +99,13 @@ pub fn wait_for<T>(what: &str, bound: Duration, mut look: impl FnMut() -> Option
         if let Some(found) = look() {
             return found;
         }
-        assert!(Instant::now() < end, "{what}: not within {bound:?}");
+        assert!(Instant::now() < end, "timed out after {bound:?} waiting for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Status and body. HTTP/1.0, so that no answer comes in chunks. `None` while nothing listens or answers.
+/// Sends a GET request and returns the status, headers and body, or `None` if there is no response. It uses HTTP/1.0 to
+/// avoid chunked encoding.
 pub fn get(address: SocketAddr, path: &str, headers: &str) -> Option<(u16, String, Vec<u8>)> {
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(60)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -116,7 +118,7 @@ pub fn get(address: SocketAddr, path: &str, headers: &str) -> Option<(u16, Strin
     Some((status, head, answer.split_off(split + 4)))
 }
 
-/// One request of RTSP's kind, up to the blank line after its head. `None` at the end.
+/// Reads the headers of one RTSP or HTTP message. Returns `None` at end of file.
 pub fn read_head(stream: &mut impl Read) -> Option<String> {
     let mut head = Vec::new();
     let mut byte = [0];

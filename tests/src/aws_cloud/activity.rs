@@ -1,4 +1,4 @@
-//! What a group did, as `DescribeScalingActivities` tells.
+//! The scaling activities of an Auto Scaling group, as returned by `DescribeScalingActivities`.
 
 use mtxfleet_wire::Mono;
 
@@ -16,7 +16,7 @@ pub struct Activity {
 }
 
 impl Activity {
-    /// Follows the instance that it launches or ends.
+    /// Updates the status to match the stage of the instance that this activity launches or terminates.
     pub fn follow(&mut self, stage: Stage, now: Mono) {
         self.status = match stage {
             Stage::InService | Stage::Resting(_) | Stage::Standby => return self.end("Successful", now),
@@ -30,7 +30,7 @@ impl Activity {
         (self.status, self.ended) = (status, Some(now));
     }
 
-    /// In percent, as coarse as AWS's.
+    /// Returns the progress in percent. Like AWS, the model reports only coarse steps.
     #[must_use]
     pub const fn progress(&self) -> u8 {
         if self.ended.is_some() { 100 } else { 50 }

@@ -1,4 +1,5 @@
-//! A network load balancer that really forwards, to whom the model says: also to targets that drain, for two minutes.
+//! A model of a Network Load Balancer that forwards real TCP connections. The target group model chooses the targets,
+//! and keeps choosing a draining target for up to two minutes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -10,17 +11,17 @@ use tokio::task::JoinSet;
 
 use super::Server;
 
-/// Between two health checks, and between two looks at whether a connection is to be cut.
+/// Interval between health checks, and between checks of whether a connection must be closed.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 const CHECK_WITHIN: Duration = Duration::from_secs(1);
 
-/// Where the machine of an instance listens; `None` when it has none.
+/// Maps an instance ID to the address on which its machine listens, or to `None` if it has no machine.
 pub trait Addresses: Send + Sync + 'static {
     fn of(&self, instance: &str) -> Option<SocketAddr>;
 }
 
-/// Dropping it cuts all of its connections.
+/// A running load balancer. Dropping it closes all its connections.
 #[derive(Debug)]
 pub struct Balancer {
     pub at: SocketAddr,
@@ -28,10 +29,10 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// In front of one target group of the model.
+    /// Starts a load balancer in front of one of the model's target groups.
     ///
     /// # Errors
-    /// When there is no port.
+    /// Fails if no port can be bound.
     pub async fn start(server: Arc<Server>, target_group: &str, addresses: Arc<impl Addresses>) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let at = listener.local_addr()?;
@@ -42,7 +43,7 @@ impl Balancer {
     }
 }
 
-/// Each connection goes to the next target.
+/// Accepts connections and distributes them over the targets in round-robin order.
 async fn accept(listener: TcpListener, server: Arc<Server>, group: String, addresses: Arc<impl Addresses>) {
     let mut connections = JoinSet::new();
     for number in 0.. {
@@ -71,7 +72,7 @@ async fn forward(mut client: TcpStream, to: SocketAddr, server: Arc<Server>, gro
     }
 }
 
-/// Whoever takes a connection is healthy.
+/// Runs the health checks. A target is healthy if it accepts a TCP connection.
 async fn check(server: Arc<Server>, group: String, addresses: Arc<impl Addresses>) {
     loop {
         let targets = server.cloud().targets.0[&group].targets.clone();

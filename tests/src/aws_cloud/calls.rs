@@ -1,4 +1,4 @@
-//! What was asked, and what came of it.
+//! The log of API calls that the AWS model has received, with their outcomes.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,9 @@ use mtxfleet_wire::Mono;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     Done,
-    /// Carried out, and the caller does not know.
+    /// The call was executed, but the caller received no response.
     AnswerLost,
-    /// With this code.
+    /// The call was rejected with this AWS error code.
     Refused(&'static str),
 }
 
@@ -17,20 +17,20 @@ pub enum Outcome {
 pub struct Call {
     pub at: Mono,
     pub action: String,
-    /// The instance that signed it; `None`: a user.
+    /// The instance that signed the call, or `None` if the test user did.
     pub caller: Option<String>,
     pub parameters: BTreeMap<String, String>,
     pub outcome: Outcome,
 }
 
 impl Call {
-    /// Whether it was carried out.
+    /// Returns whether the call was executed, even if its response was lost.
     #[must_use]
     pub const fn was_done(&self) -> bool {
         !matches!(self.outcome, Outcome::Refused(_))
     }
 
-    /// Whether it is about this instance.
+    /// Returns whether any parameter of the call names this instance.
     #[must_use]
     pub fn concerns(&self, instance: &str) -> bool {
         self.parameters.values().any(|value| value == instance)

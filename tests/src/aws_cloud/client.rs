@@ -1,4 +1,4 @@
-//! A plain caller of AWS's Query protocol: form fields, a signature, and texts out of XML.
+//! A minimal client for the AWS Query protocol. It sends signed form fields and extracts text from the XML response.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,16 @@ use super::credentials::USER;
 use super::signature::{Signable, sign};
 use crate::lab::agent::client;
 
-/// Who calls one service at one address.
+/// A client for one AWS service at one endpoint.
 #[derive(Debug, Clone)]
 pub struct Caller {
     pub url: String,
-    /// As signatures name it.
+    /// The service name used in signatures.
     pub service: &'static str,
     pub version: &'static str,
     pub key_id: String,
     pub secret: String,
-    /// Of an instance's credentials.
+    /// The session token, which only instance credentials have.
     pub token: Option<String>,
 }
 
@@ -40,7 +40,7 @@ impl Caller {
     }
 
     /// # Errors
-    /// When no whole answer comes. A refusal is an answer.
+    /// Fails if no complete response arrives. An AWS error response is returned as `Ok`.
     pub async fn call(&self, action: &str, fields: &[(&str, &str)]) -> Result<Answer> {
         let mut form = url::form_urlencoded::Serializer::new(String::new());
         form.append_pair("Action", action).append_pair("Version", self.version).extend_pairs(fields);
@@ -72,7 +72,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// What every element of this name holds, in order.
+    /// Returns the text of every XML element with this name, in document order.
     #[must_use]
     pub fn all(&self, name: &str) -> Vec<&str> {
         let (open, close) = (format!("<{name}>"), format!("</{name}>"));
@@ -80,13 +80,13 @@ impl Answer {
         parts.filter_map(|part| Some(part.split_once(&close)?.0.trim())).collect()
     }
 
-    /// The first of them.
+    /// Returns the text of the first XML element with this name.
     #[must_use]
     pub fn one(&self, name: &str) -> Option<&str> {
         self.all(name).first().copied()
     }
 
-    /// Code and message of a refusal.
+    /// Returns the code and message if this is an error response.
     #[must_use]
     pub fn refusal(&self) -> Option<(&str, &str)> {
         Some((self.one("Code")?, self.one("Message")?)).filter(|_| self.status >= 400)

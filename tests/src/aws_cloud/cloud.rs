@@ -1,4 +1,5 @@
-//! All of one account: groups, target groups and the clock that moves them. It opens no socket and reads no clock.
+//! The state of one simulated AWS account: its Auto Scaling groups, its target groups and a simulated clock. This
+//! module does no I/O and reads no real clock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,25 +15,25 @@ use super::instance::{Instance, Machine};
 use super::metadata::Metadata;
 use super::targets::{TargetGroup, TargetGroups};
 
-/// How long things take.
+/// Durations of the simulated AWS operations.
 #[derive(Debug, Clone, Copy)]
 pub struct Pace {
-    /// From the launch to a machine that runs.
+    /// Time from launch until the machine is running.
     pub boot: Duration,
-    /// Every stage that only AWS itself works on.
+    /// Duration of each stage that involves only AWS.
     pub step: Duration,
-    /// From a `:Wait` in the list to the moment at which calls about it are taken.
+    /// Delay between an instance being listed in a `:Wait` state and AWS accepting lifecycle calls for it.
     pub hook_opens: Duration,
-    /// Until a group finds out that a machine is gone.
+    /// Time until a group notices that a machine is gone.
     pub health_check: Duration,
-    /// Of a spot machine, before it is taken back.
+    /// Time between a spot interruption notice and the termination.
     pub notice: Duration,
-    /// Credentials of an instance.
+    /// Lifetime of instance credentials.
     pub credentials_last: Duration,
 }
 
 impl Default for Pace {
-    /// About as AWS is.
+    /// Approximates the timings of the real AWS.
     fn default() -> Self {
         Self {
             boot: Duration::from_secs(20),
@@ -46,7 +47,7 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// For real agents, whose tests are not to wait for AWS: the notice of a spot machine alone is as long as there.
+    /// Returns short timings for tests with real agents. The spot interruption notice keeps its real length.
     #[must_use]
     pub fn quick() -> Self {
         Self {
@@ -59,37 +60,38 @@ impl Pace {
     }
 }
 
-/// What neither AWS's documentation nor anybody's recording settles: what is built on it has to work either way.
+/// AWS behaviour that neither the documentation nor any recorded session specifies. The agent must work with either
+/// value of each field.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Unsettled {
-    /// A second `Terminate` with decrement lowers the desired number again.
+    /// A repeated `Terminate` call with decrement lowers the desired capacity again.
     pub second_end_decrements_again: bool,
-    /// Balancing zones ends unprotected instances only.
+    /// Zone rebalancing terminates only unprotected instances.
     pub zone_balance_respects_protection: bool,
-    /// `Terminating` lasts no longer than a deregistration that the instance itself began before.
+    /// If the instance has already deregistered itself, `Terminating` ends when that earlier deregistration does.
     pub own_deregistration_shortens_the_end: bool,
-    /// The group registers what it has in service, whoever deregistered it.
+    /// The group re-registers an in-service instance that was deregistered from its target groups.
     pub group_registers_again: bool,
-    /// Hooks run when a group is deleted by force.
+    /// Lifecycle hooks run when a group is force-deleted.
     pub forced_deletion_runs_hooks: bool,
-    /// An instance whose launch is abandoned meets the hooks of terminating ones.
+    /// Termination hooks run for an instance whose launch was abandoned.
     pub abandoned_launches_run_termination_hooks: bool,
 }
 
-/// What is to be done with machines.
+/// An action that the test harness must perform on the processes that represent a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Act {
-    /// There will be one.
+    /// The instance was created. Its machine starts later.
     Launched { group: String, instance: String },
-    /// It boots.
+    /// The machine boots.
     Start { group: String, instance: String },
-    /// It is switched off and keeps its disk.
+    /// The machine is powered off and keeps its disk.
     Pause { group: String, instance: String },
-    /// It is gone for good.
+    /// The machine is terminated permanently.
     Stop { group: String, instance: String },
 }
 
-/// What is random comes from one seed.
+/// Generates instance IDs and tokens deterministically from a seed.
 #[derive(Debug, Clone)]
 pub(super) struct Ids(Random);
 
@@ -98,7 +100,7 @@ impl Ids {
         format!("i-0{:016x}", self.0.next())
     }
 
-    /// A UUID.
+    /// Returns a new UUID.
     pub(super) fn token(&mut self) -> String {
         let (high, low) = (self.0.next(), self.0.next());
         uuid::Builder::from_random_bytes(((u128::from(high) << 64) | u128::from(low)).to_be_bytes())
@@ -107,7 +109,7 @@ impl Ids {
     }
 }
 
-/// What a group needs of everything else.
+/// The parts of the account that a group needs while it changes its own state.
 pub(super) struct Around<'a> {
     pub(super) now: Mono,
     pub(super) epoch: UnixMillis,
@@ -137,18 +139,18 @@ pub struct Cloud {
     pub faults: Faults,
     pub groups: BTreeMap<String, Group>,
     pub targets: TargetGroups,
-    /// Every call of Auto Scaling and of the balancers, in order.
+    /// Every Auto Scaling and Elastic Load Balancing call, in the order received.
     pub calls: Vec<Call>,
     pub metadata: Metadata,
     pub(super) keys: Keys,
     pub(super) ids: Ids,
     acts: VecDeque<Act>,
-    /// What lists that lag still show.
+    /// Earlier snapshots of the groups, which `Describe` calls return when they are set to lag.
     past: VecDeque<(Mono, BTreeMap<String, Group>)>,
 }
 
 impl Cloud {
-    /// `epoch`: wall time at the start.
+    /// Creates an empty account. `epoch` is the wall-clock time at which the simulation starts.
     #[must_use]
     pub fn new(seed: u64, epoch: UnixMillis) -> Self {
         Self {
@@ -178,20 +180,20 @@ impl Cloud {
         wall(self.epoch, at)
     }
 
-    /// What it desires is launched at once.
+    /// Adds a group and immediately launches its desired capacity.
     pub fn create_group(&mut self, group: Group) {
         self.groups.insert(group.name.clone(), group);
         self.settle();
     }
 
-    /// Gives its ARN.
+    /// Adds a target group and returns its ARN.
     pub fn create_target_group(&mut self, group: TargetGroup) -> String {
         let arn = group.arn.clone();
         self.targets.0.insert(arn.clone(), group);
         arn
     }
 
-    /// Moves the clock, from event to event.
+    /// Advances the clock, processing each event at the time that it is due.
     pub fn pass(&mut self, by: Duration) {
         let until = self.now + by;
         self.settle();
@@ -203,12 +205,12 @@ impl Cloud {
         self.settle();
     }
 
-    /// What is to be done with machines, in order, each once.
+    /// Removes and returns the pending machine actions, oldest first.
     pub fn take_acts(&mut self) -> Vec<Act> {
         self.acts.drain(..).collect()
     }
 
-    /// The group and the instance of this id.
+    /// Returns the instance with this ID and its group.
     #[must_use]
     pub fn find(&self, id: &str) -> Option<(&Group, &Instance)> {
         self.groups.values().find_map(|group| Some((group, group.instance(id)?)))
@@ -218,7 +220,7 @@ impl Cloud {
         self.groups.values_mut().flat_map(|group| &mut group.instances).find(|instance| instance.id == id)
     }
 
-    /// EC2 recommends to leave a spot machine soon. A group that rebalances its capacity starts another for it.
+    /// Issues a rebalance recommendation for a spot instance. A group with capacity rebalancing launches a replacement.
     pub fn recommend_rebalance(&mut self, id: &str) {
         let now = self.now;
         let Some(instance) = self.find_mut(id) else { return };
@@ -229,7 +231,7 @@ impl Cloud {
         }
     }
 
-    /// EC2 takes a spot machine back after the notice, whatever its group and its hooks do.
+    /// Interrupts a spot instance. EC2 terminates it after the notice period, regardless of its group and hooks.
     pub fn interrupt(&mut self, id: &str) {
         let takes = self.now + self.pace.notice;
         if let Some(instance) = self.find_mut(id) {
@@ -238,7 +240,7 @@ impl Cloud {
         self.recommend_rebalance(id);
     }
 
-    /// EC2 will work on the machine's host.
+    /// Schedules maintenance of the instance's host to begin after `within`.
     pub fn plan_maintenance(&mut self, id: &str, within: Duration) {
         let begins = self.now + within;
         if let Some(instance) = self.find_mut(id) {
@@ -246,7 +248,7 @@ impl Cloud {
         }
     }
 
-    /// The machine shut itself down, or its host failed.
+    /// Simulates a machine that shuts itself down or whose host fails.
     pub fn lose(&mut self, id: &str) {
         let Some(name) = self.find(id).map(|(group, _)| group.name.clone()) else { return };
         self.in_group(&name, |group, around| {
@@ -256,7 +258,8 @@ impl Cloud {
         });
     }
 
-    /// As the group's health checks, or `SetInstanceHealth`, find it. An unhealthy one is replaced.
+    /// Sets the instance's health, as a health check or `SetInstanceHealth` would. The group replaces unhealthy
+    /// instances.
     pub fn set_healthy(&mut self, id: &str, healthy: bool) {
         if let Some(instance) = self.find_mut(id) {
             instance.healthy = healthy;
@@ -264,7 +267,7 @@ impl Cloud {
         self.settle();
     }
 
-    /// `DeleteAutoScalingGroup` with `ForceDelete`.
+    /// Implements `DeleteAutoScalingGroup` with `ForceDelete`.
     pub fn delete_by_force(&mut self, name: &str) {
         self.in_group(name, |group, around| {
             group.being_deleted = true;
@@ -276,12 +279,12 @@ impl Cloud {
         });
     }
 
-    /// Makes everything happen that is due now.
+    /// Processes every event that is due at the current time.
     pub(super) fn settle(&mut self) {
         self.targets.pass_time(self.now);
         let names: Vec<String> = self.groups.keys().cloned().collect();
         for name in names {
-            // What one step launches, the next one counts.
+            // Repeat until nothing changes, because each pass must count the instances that the previous pass launched.
             while self.in_group(&name, |group, around| {
                 let stepped = group.pass_time(around);
                 group.replace_unhealthy(around) | group.size(around) | stepped
@@ -315,7 +318,7 @@ impl Cloud {
         groups.chain(self.targets.next_due()).filter(|due| *due > self.now).min()
     }
 
-    /// The groups as lists show them: late, where they are told to lag.
+    /// Returns the groups as `Describe` calls report them, which is an earlier snapshot if `lists_lag` is set.
     #[must_use]
     pub fn listed(&self) -> &BTreeMap<String, Group> {
         let shown = |(at, _): &&(Mono, _)| *at + self.faults.lists_lag <= self.now;
@@ -334,12 +337,13 @@ impl Cloud {
         }
     }
 
-    /// Credentials as an instance's metadata gives them: new ones five minutes before the old ones end.
+    /// Returns the credentials that the instance's metadata service serves. They rotate five minutes before they
+    /// expire.
     pub(super) fn credentials_of(&mut self, instance: &str) -> Credentials {
         self.keys.current(instance, self.now, self.pace.credentials_last, &mut self.ids)
     }
 
-    /// Whether its machine runs: its metadata answers then.
+    /// Returns whether the instance's machine is running. Its metadata service responds only then.
     #[must_use]
     pub fn runs(&self, id: &str) -> bool {
         self.find(id).is_some_and(|(_, instance)| instance.machine == Machine::Running)

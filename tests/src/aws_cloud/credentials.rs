@@ -1,4 +1,4 @@
-//! Keys that calls are signed with.
+//! Issues and checks the access keys with which calls to the AWS model are signed.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use mtxfleet_wire::Mono;
 use super::cloud::Ids;
 use super::refusal::Refusal;
 
-/// An instance's metadata has new ones at least so long before the old ones end.
+/// The metadata service issues new credentials this long before the old ones expire.
 const BEFORE_THE_END: Duration = Duration::from_secs(300);
 
-/// A user's, who is no instance: for tests that call by themselves.
+/// The access key ID and secret of the test user, for tests that call the API directly.
 pub const USER: (&str, &str) = ("AKIDOFATEST", "a-secret-of-a-test");
 
 #[derive(Debug, Clone)]
@@ -20,7 +20,7 @@ pub struct Credentials {
     pub token: String,
     pub issued: Mono,
     pub expires: Mono,
-    /// Whose they are.
+    /// The ID of the instance that these credentials belong to.
     pub instance: String,
 }
 
@@ -46,7 +46,7 @@ impl Keys {
         new
     }
 
-    /// Whose key it is (`None`: the user's), and its secret.
+    /// Validates a key and returns its instance (`None` for the test user) and its secret.
     pub(super) fn check(
         &self,
         key_id: &str,

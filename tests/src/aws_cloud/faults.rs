@@ -1,4 +1,4 @@
-//! How the cloud fails its callers, at random from a seed or as told.
+//! Fault injection for the AWS model. Faults are either scripted by a test or drawn from a seeded random generator.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -9,17 +9,17 @@ use super::refusal::Refusal;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Too many calls; nothing was done.
+    /// The call is rejected because of rate limiting, and is not executed.
     Throttling,
-    /// Another change of the group is under way. AWS answers this with status 500.
+    /// Another change to the group is in progress. AWS responds with status 500.
     ResourceContention,
     InternalFailure,
-    /// The call is carried out, and its answer does not arrive.
+    /// The call is executed, but its response is lost.
     LostAnswer,
 }
 
 impl Fault {
-    /// `None`: the call is carried out.
+    /// Returns the error response for this fault, or `None` if the call is executed anyway.
     #[must_use]
     pub fn refusal(self) -> Option<Refusal> {
         let (status, code, message) = match self {
@@ -34,14 +34,14 @@ impl Fault {
     }
 }
 
-/// What the metadata service does instead of its work.
+/// A way in which the instance metadata service misbehaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetadataFault {
-    /// Switched off for the instance: 403.
+    /// The service is disabled for the instance and responds with 403.
     Off,
-    /// It knows no tokens: an old or foreign service.
+    /// The service does not support session tokens, like IMDSv1 or a non-AWS service.
     VersionOne,
-    /// No token is good: 401.
+    /// The service rejects every token with 401.
     Unauthorized,
     Slow(Duration),
 }
@@ -49,13 +49,13 @@ pub enum MetadataFault {
 #[derive(Debug)]
 pub struct Faults {
     random: Random,
-    /// Of a thousand calls, so many meet each of these.
+    /// Random faults, each with the number of calls per thousand that it affects.
     pub in_1000: Vec<(Fault, u64)>,
-    /// What the next calls of an action meet, one after the other.
+    /// Faults for the next calls of the named actions, consumed in order.
     pub scripted: VecDeque<(String, Fault)>,
-    /// So old is what lists show.
+    /// How far the results of `Describe` calls lag behind the real state.
     pub lists_lag: Duration,
-    /// Actions for which the instances' role has no right.
+    /// Actions that the instance role has no permission for.
     pub denied: BTreeSet<String>,
     pub metadata: Option<MetadataFault>,
 }
@@ -73,7 +73,7 @@ impl Faults {
         }
     }
 
-    /// The next call of `action` meets this; told twice, the next two do.
+    /// Makes the next call of `action` fail with `fault`. Repeated calls queue further faults.
     pub fn next(&mut self, action: &str, fault: Fault) {
         self.scripted.push_back((action.to_owned(), fault));
     }

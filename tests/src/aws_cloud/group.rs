@@ -1,6 +1,7 @@
-//! An autoscaling group: what its callers may ask of it, and what it answers.
+//! The model of an Auto Scaling group and the API calls that act on it.
 //!
-//! `stages` leads each instance through its life, `sizing` launches what is missing and ends what is too much.
+//! `stages` moves each instance through its lifecycle. `sizing` launches and terminates instances to reach the desired
+//! capacity.
 
 mod sizing;
 mod stages;
@@ -16,7 +17,7 @@ use super::hooks::{Hook, Verdict};
 use super::instance::{Instance, Rest, Stage};
 use super::refusal::{Refusal, refuse};
 
-/// What a group does by itself, unless it is suspended.
+/// An automatic scaling process of a group, which can be suspended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Process {
     Launch,
@@ -39,14 +40,14 @@ impl Process {
     }
 }
 
-/// Machines that are started beforehand.
+/// A pool of pre-initialised instances.
 #[derive(Debug, Clone, Copy)]
 pub struct WarmPool {
     pub size: usize,
     pub rest: Rest,
 }
 
-/// One that comes for another, which goes when it is there.
+/// A replacement in progress. The `old` instance is terminated once the `new` one is in service.
 #[derive(Debug, Clone)]
 pub struct Swap {
     old: String,
@@ -62,33 +63,33 @@ pub struct Group {
     pub zones: Vec<String>,
     pub tags: BTreeMap<String, String>,
     pub hooks: Vec<Hook>,
-    /// ARNs.
+    /// The ARNs of the attached target groups.
     pub target_groups: Vec<String>,
     pub suspended: Vec<Process>,
-    /// From scale-in, once they are in service.
+    /// Whether new instances are protected from scale-in once they are in service.
     pub protects_newcomers: bool,
     pub spot: bool,
     pub capacity_rebalance: bool,
-    /// `TerminateHookAbandon=retain`.
+    /// Whether the group has `TerminateHookAbandon=retain`.
     pub retains: bool,
     pub warm_pool: Option<WarmPool>,
     pub cooldown: Duration,
-    /// Why EC2 has no machine for it now.
+    /// If set, launches fail with this message because EC2 has no capacity.
     pub no_capacity: Option<String>,
     pub instances: Vec<Instance>,
     pub activities: Vec<Activity>,
-    /// Under way.
+    /// Replacements in progress.
     pub swaps: Vec<Swap>,
-    /// It launches none before, since the last launch failed.
+    /// After a failed launch, the group does not try again before this time.
     pub not_before: Mono,
-    /// Its cooldown.
+    /// The end of the current cooldown.
     pub cools_until: Mono,
-    /// It goes when its last instance has.
+    /// If set, the group is removed once its last instance is gone.
     pub being_deleted: bool,
 }
 
 impl Group {
-    /// One zone, nothing suspended, and no instance before time passes.
+    /// Creates a group with one zone and no suspended processes. It has no instances until the model next runs.
     #[must_use]
     pub fn new(name: &str, min: u32, max: u32, desired: u32) -> Self {
         Self {
@@ -132,7 +133,7 @@ impl Group {
         self.instances.iter().find(|instance| instance.id == id)
     }
 
-    /// Of those that are wanted, and not of the warm pool.
+    /// Returns the instances that count toward the desired capacity, which excludes the warm pool.
     pub fn counted(&self) -> impl Iterator<Item = &Instance> {
         self.instances.iter().filter(|instance| instance.counts())
     }
@@ -166,7 +167,7 @@ impl Group {
         Ok(())
     }
 
-    /// `TerminateInstanceInAutoScalingGroup`. Gives the number of the activity.
+    /// Implements `TerminateInstanceInAutoScalingGroup`. Returns the index of the resulting activity.
     pub(super) fn end(&mut self, id: &str, decrement: bool, around: &mut Around<'_>) -> Result<usize, Refusal> {
         let Some(at) = self.at(id) else { return refuse(no_managed_instance(id)) };
         let instance = &self.instances[at];
@@ -191,7 +192,7 @@ impl Group {
         Ok(self.instances[at].activity)
     }
 
-    /// `SetInstanceProtection`: all or none.
+    /// Implements `SetInstanceProtection`. If any instance is rejected, none is changed.
     pub(super) fn protect(&mut self, ids: &[String], protected: bool) -> Result<(), Refusal> {
         for id in ids {
             let Some(instance) = self.instance(id) else { return refuse(self.not_part_of_it(id)) };
@@ -205,7 +206,7 @@ impl Group {
         Ok(())
     }
 
-    /// `EnterStandby` and, with [`Stage::Detaching`], `DetachInstances`.
+    /// Implements `EnterStandby`, or `DetachInstances` if `to` is [`Stage::Detaching`].
     pub(super) fn set_aside(
         &mut self,
         ids: &[String],
@@ -253,8 +254,8 @@ impl Group {
         Ok(())
     }
 
-    /// `CompleteLifecycleAction` with a verdict, `RecordLifecycleActionHeartbeat` without one. Too early, done already and
-    /// unknown are answered alike.
+    /// Implements `CompleteLifecycleAction` if a result is given, and `RecordLifecycleActionHeartbeat` otherwise. An
+    /// action that is not yet open, already completed or unknown gets the same error.
     pub(super) fn answer_hook(
         &mut self,
         hook: &str,

@@ -1,11 +1,11 @@
-//! Lifecycle hooks: what holds an instance until somebody says that it may go on.
+//! Lifecycle hooks, which pause an instance's launch or termination until a caller completes the hook or it times out.
 
 use std::time::Duration;
 
 use mtxfleet_wire::Mono;
 
-/// A wait lasts 48 hours, or 100 time-outs where that is less, however many heartbeats come
-/// (API reference, `PutLifecycleHook`).
+/// Regardless of heartbeats, an instance waits for no more than 48 hours or 100 heartbeat timeouts, whichever is
+/// shorter (AWS API reference, `PutLifecycleHook`).
 const LONGEST_WAIT: Duration = Duration::from_secs(48 * 3600);
 const MOST_TIMEOUTS: u32 = 100;
 
@@ -55,32 +55,32 @@ impl Verdict {
 pub struct Hook {
     pub name: String,
     pub transition: Transition,
-    /// 30 s to 2 h at AWS.
+    /// AWS allows 30 seconds to 2 hours.
     pub heartbeat_timeout: Duration,
     pub default_result: Verdict,
 }
 
 impl Hook {
-    /// An hour, then `ABANDON`: what AWS takes where nothing is said.
+    /// Creates a hook with the AWS defaults: a timeout of one hour and the result `ABANDON`.
     #[must_use]
     pub fn new(name: &str, transition: Transition) -> Self {
         let heartbeat_timeout = Duration::from_secs(3600);
         Self { name: name.to_owned(), transition, heartbeat_timeout, default_result: Verdict::Abandon }
     }
 
-    /// In seconds.
+    /// Returns the maximum total wait in seconds.
     #[must_use]
     pub fn global_timeout(&self) -> u64 {
         LONGEST_WAIT.min(self.heartbeat_timeout * MOST_TIMEOUTS).as_secs()
     }
 }
 
-/// A hook that holds an instance.
+/// A lifecycle action in progress: one hook that an instance is waiting on.
 #[derive(Debug, Clone)]
 pub struct Wait {
     pub hook: Hook,
     pub token: String,
-    /// The list shows the wait already; calls about it are refused until then.
+    /// Calls about this action are rejected before this time, although the instance is already listed as waiting.
     opens: Mono,
     heard: Mono,
     ends: Mono,

@@ -1,12 +1,13 @@
-//! One machine of a group: where it stands in its life, and what EC2 says of it.
+//! One instance of an Auto Scaling group: its lifecycle state and the EC2 notices that apply to it.
 //!
 //! ```text
 //!  Pending -> Pending:Wait -> Pending:Proceed -> InService -> Terminating -> Terminating:Wait -> Terminating:Proceed -> gone
 //!                  |                              |    ^          ^                 |
-//!                  |  abandoned                   v    |          |                 v  abandoned, where the group retains
+//!                  |  abandoned                   v    |          |                 v  abandoned, if the group retains
 //!                  +----------------------> EnteringStandby, Standby        Terminating:Retained
 //! ```
-//! The warm pool has the same stages, with `Warmed:` before them, and rests where the group has `InService`.
+//! Warm pool instances go through the same states with the prefix `Warmed:`, and wait in the pool instead of entering
+//! `InService`.
 
 use std::fmt::{self, Display};
 
@@ -20,19 +21,19 @@ pub enum Stage {
     PendingWait,
     PendingProceed,
     InService,
-    /// In the warm pool.
+    /// The instance is waiting in the warm pool.
     Resting(Rest),
     Terminating,
     TerminatingWait,
     TerminatingProceed,
-    /// Its hook was abandoned, and the group keeps such machines until somebody looks.
+    /// The termination hook was abandoned, and the group keeps the instance until an operator terminates it.
     Retained,
     EnteringStandby,
     Standby,
     Detaching,
 }
 
-/// How machines of a warm pool wait.
+/// The power state of the instances that wait in a warm pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rest {
     Running,
@@ -47,7 +48,7 @@ impl Display for Rest {
 }
 
 impl Stage {
-    /// On its way out: nothing brings it back.
+    /// Returns whether the instance is being terminated, which cannot be undone.
     #[must_use]
     pub const fn ends(self) -> bool {
         matches!(self, Self::Terminating | Self::TerminatingWait | Self::TerminatingProceed | Self::Retained)
@@ -59,24 +60,24 @@ impl Stage {
     }
 }
 
-/// What EC2 has of it.
+/// The state of the instance's machine in EC2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Machine {
-    /// Not started yet, or stopped in a warm pool.
+    /// The machine has not started yet, or is stopped in a warm pool.
     Off,
     Running,
-    /// Gone, whatever the group believes.
+    /// The machine no longer exists, although the group may not have noticed yet.
     Gone,
 }
 
-/// What its metadata tells it of EC2's intentions.
+/// EC2 notices that an instance can read from its metadata service.
 #[derive(Debug, Clone, Default)]
 pub struct Notices {
-    /// A rebalance recommendation, since.
+    /// When a rebalance recommendation was issued.
     pub rebalance: Option<Mono>,
-    /// EC2 takes a spot machine back then.
+    /// When EC2 will reclaim this spot instance.
     pub interruption: Option<Mono>,
-    /// EC2 works on its host then.
+    /// When maintenance of the host begins.
     pub maintenance: Option<Mono>,
 }
 
@@ -85,32 +86,32 @@ pub struct Instance {
     pub id: String,
     pub zone: String,
     pub stage: Stage,
-    /// In the warm pool, and not in the group's list.
+    /// Whether the instance is in the warm pool. The group's instance list omits such instances.
     pub warm: bool,
-    /// When its stage ends by itself.
+    /// When the current stage ends automatically.
     pub until: Option<Mono>,
-    /// Hooks that hold it.
+    /// The lifecycle hooks that the instance is waiting on.
     pub waits: Vec<Wait>,
-    /// From scale-in.
+    /// Whether the instance is protected from scale-in.
     pub protected: bool,
     pub healthy: bool,
     pub machine: Machine,
-    /// When the group finds out that the machine is gone.
+    /// When the group will notice that the machine is gone.
     pub missed_at: Option<Mono>,
     pub notices: Notices,
     pub launched: Mono,
-    /// Number of the activity that launches or ends it.
+    /// Index of the activity that launches or terminates this instance.
     pub activity: usize,
 }
 
 impl Instance {
-    /// Whether the group counts it among the desired ones.
+    /// Returns whether the instance counts toward the group's desired capacity.
     #[must_use]
     pub const fn counts(&self) -> bool {
         !self.warm && (self.stage.is_pending() || matches!(self.stage, Stage::InService))
     }
 
-    /// As lists show it.
+    /// Returns the `LifecycleState` that `Describe` calls report.
     #[must_use]
     pub fn lifecycle_state(&self) -> String {
         let stage = match self.stage {
@@ -130,8 +131,8 @@ impl Instance {
         if self.warm { format!("Warmed:{stage}") } else { stage.to_owned() }
     }
 
-    /// Where it is to come, as its metadata says. That is `Terminated` from the first moment of `Terminating`, long before
-    /// a hook opens.
+    /// Returns the `target-lifecycle-state` that the metadata service reports. It changes to `Terminated` as soon as
+    /// `Terminating` begins, long before the termination hook starts.
     #[must_use]
     pub fn target_lifecycle_state(&self, pool: Option<Rest>) -> String {
         let target = match self.stage {
@@ -147,7 +148,7 @@ impl Instance {
         if self.warm { format!("Warmed:{target}") } else { target.to_owned() }
     }
 
-    /// The next moment at which something becomes of it by itself.
+    /// Returns the time of the instance's next automatic state change.
     #[must_use]
     pub fn next_due(&self) -> Option<Mono> {
         let waits = self.waits.iter().map(Wait::times_out);

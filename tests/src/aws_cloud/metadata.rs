@@ -1,4 +1,4 @@
-//! The instance metadata service, version 2, as one instance sees it.
+//! A model of the EC2 instance metadata service (IMDSv2), which gives each instance its own view.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,16 +11,16 @@ use super::cloud::Cloud;
 use super::faults::MetadataFault;
 use super::instance::Instance;
 
-/// Name of the instances' role.
+/// The name of the IAM role of all instances.
 pub const ROLE: &str = "fleet-node";
 
 pub const TTL_HEADER: &str = "x-aws-ec2-metadata-token-ttl-seconds";
 pub const TOKEN_HEADER: &str = "x-aws-ec2-metadata-token";
 
-/// Seconds: six hours.
+/// The maximum token lifetime in seconds (six hours).
 const LONGEST_TTL: u64 = 21_600;
 
-/// Where a machine is reached.
+/// The IP addresses of an instance.
 #[derive(Debug, Clone)]
 pub struct Addresses {
     pub private: String,
@@ -29,21 +29,21 @@ pub struct Addresses {
 
 #[derive(Debug, Default)]
 pub struct Metadata {
-    /// By instance; others are at 127.0.0.1 and have no public address.
+    /// Addresses by instance ID. An instance without an entry has 127.0.0.1 and no public address.
     pub addresses: BTreeMap<String, Addresses>,
-    /// By group.
+    /// User data by group name.
     pub user_data: BTreeMap<String, String>,
-    /// `InstanceMetadataTags=disabled`.
+    /// Models `InstanceMetadataTags=disabled`.
     pub hides_tags: bool,
-    /// A new instance has no `target-lifecycle-state` before.
+    /// How long after launch `target-lifecycle-state` becomes available.
     pub target_state_after: Duration,
-    /// Each question, with its instance and the status of its answer.
+    /// Every request received: time, instance, path and response status.
     pub asked: Vec<(Mono, String, String, u16)>,
-    /// With their instance and end.
+    /// Maps each session token to its instance and expiry time.
     tokens: BTreeMap<String, (String, Mono)>,
 }
 
-/// A question to the service; header names in lower case.
+/// A request to the metadata service. Header names are lowercase.
 #[derive(Debug)]
 pub struct Question<'a> {
     pub method: &'a str,
@@ -55,7 +55,7 @@ pub struct Question<'a> {
 pub struct Reply {
     pub status: u16,
     pub body: String,
-    /// Seconds, for [`TTL_HEADER`].
+    /// The value for [`TTL_HEADER`], in seconds.
     pub ttl: Option<u64>,
 }
 
@@ -66,7 +66,7 @@ impl Reply {
 }
 
 impl Cloud {
-    /// What the service answers this instance, and how late.
+    /// Returns the response to this instance's request, and how long to delay it.
     pub fn ask_metadata(&mut self, instance: &str, question: &Question<'_>) -> (Reply, Duration) {
         let mut late = Duration::ZERO;
         let reply = match self.faults.metadata {
@@ -89,7 +89,7 @@ impl Cloud {
         let header = |name: &str| question.headers.get(name);
         match (question.method, question.path) {
             ("PUT", "/latest/api/token") => {
-                // Somebody forwards for another machine.
+                // IMDSv2 rejects token requests that a proxy has forwarded.
                 if header("x-forwarded-for").is_some() {
                     return Reply::status(403);
                 }
@@ -214,7 +214,7 @@ impl Cloud {
 
 const INSTANCE_TYPE: &str = "c7g.xlarge";
 
-/// The service's times have no fractions.
+/// Formats a time without fractional seconds, as the metadata service does.
 fn seconds(at: UnixMillis) -> String {
     let whole = UnixMillis(at.0 / 1_000 * 1_000).to_rfc3339();
     whole.replace(".000Z", "Z")

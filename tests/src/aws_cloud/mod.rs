@@ -1,16 +1,18 @@
-//! A model of the part of AWS that a fleet lives in: autoscaling groups with their hooks, target groups, and the metadata
-//! service of each instance.
+//! A model of the AWS services that a fleet uses: Auto Scaling groups with lifecycle hooks, target groups, and the
+//! instance metadata service.
 //!
 //! ```text
 //!  agents, tests --Query protocol, XML--> Server --> Cloud: groups, target groups, credentials, faults
 //!                --metadata, one port each--^          |
-//!                                                      v acts: a machine boots, one is gone
-//!                                              lab::aws: a media server and an agent
+//!                                                      v actions: start or stop a machine
+//!                                              cluster::aws: a media server and an agent
 //! ```
-//! [`Cloud`] is plain state on a clock that its owner moves; [`Server`] is its only socket, on loopback. What AWS does is
-//! taken from its documentation and from recordings of it; what neither settles is a switch in [`Unsettled`].
+//! [`Cloud`] holds the state and a clock that the caller advances. [`Server`] exposes it on loopback. The behaviour
+//! follows the AWS documentation and recordings of real sessions. Anything that neither specifies is a switch in
+//! [`UndocumentedBehavior`].
 //!
-//! **The metadata service's own address is never asked by a test**: who needs that service is given the address of one here.
+//! **Tests never contact the real metadata address.** Code that needs the metadata service is given the address of this
+//! model.
 
 pub mod activity;
 pub mod balancer;

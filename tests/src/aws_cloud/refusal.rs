@@ -1,6 +1,6 @@
-//! How AWS says no.
+//! Error responses of the AWS model.
 
-/// An error answer. Most refusals differ in their message only.
+/// An AWS error response. Most errors share the code `ValidationError` and differ only in their message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
     pub status: u16,
@@ -15,7 +15,7 @@ impl Refusal {
     }
 }
 
-/// As Auto Scaling refuses what it understood.
+/// Returns the `ValidationError` with which Auto Scaling rejects a well-formed request.
 pub(super) fn refuse<T>(message: String) -> Result<T, Refusal> {
     Err(Refusal::new(400, "ValidationError", message))
 }

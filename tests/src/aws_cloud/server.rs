@@ -1,4 +1,5 @@
-//! The model's sockets, all on loopback: one for the services, and one for the metadata of each instance.
+//! The HTTP front end of the AWS model. It listens on loopback, with one port for the APIs and one metadata port per
+//! instance.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -19,18 +20,18 @@ use super::cloud::Cloud;
 use super::metadata::{Question, TTL_HEADER};
 use super::signature::Signable;
 
-/// Real time is given to the model in steps of this.
+/// How often the model's clock catches up with real time.
 const TICK: Duration = Duration::from_millis(20);
 
-/// No call is longer.
+/// The maximum size of a request body in bytes.
 const LONGEST_BODY: usize = 1 << 20;
 
 type Shared = Arc<Mutex<Cloud>>;
 
-/// Dropping it closes all of its sockets.
+/// The running server. Dropping it closes all its sockets.
 #[derive(Debug)]
 pub struct Server {
-    /// Of Auto Scaling and of the balancers: `http://127.0.0.1:PORT`.
+    /// The endpoint of the Auto Scaling and Elastic Load Balancing APIs, `http://127.0.0.1:PORT`.
     pub url: String,
     cloud: Shared,
     tasks: Mutex<JoinSet<()>>,
@@ -38,7 +39,7 @@ pub struct Server {
 
 impl Server {
     /// # Errors
-    /// When there is no port.
+    /// Fails if no port can be bound.
     pub async fn start(cloud: Cloud) -> Result<Self> {
         let cloud = Arc::new(Mutex::new(cloud));
         let routes = Router::new().fallback(call).with_state(Arc::clone(&cloud));
@@ -47,21 +48,21 @@ impl Server {
         Ok(server)
     }
 
-    /// The model, which no call changes meanwhile. Not to be held while anything is waited for.
+    /// Locks the model, which blocks all API calls. Do not hold the guard across an `await`.
     pub fn cloud(&self) -> MutexGuard<'_, Cloud> {
         lock(&self.cloud)
     }
 
-    /// Opens the metadata service of one instance, and gives its address.
+    /// Starts the metadata service of one instance and returns its URL.
     ///
     /// # Errors
-    /// When there is no port.
+    /// Fails if no port can be bound.
     pub async fn metadata(&self, instance: &str) -> Result<String> {
         let state = (Arc::clone(&self.cloud), instance.to_owned());
         self.serve(Router::new().fallback(metadata).with_state(state)).await
     }
 
-    /// From now on the model's clock goes as the real one does; it can be moved forward beside that.
+    /// Makes the model's clock follow real time from now on. Tests can still advance it further.
     pub fn follow_real_time(&self) {
         let cloud = Arc::clone(&self.cloud);
         self.spawn(async move {
@@ -118,9 +119,9 @@ async fn call(State(cloud): State<Shared>, request: Request) -> Response {
     }
 }
 
-/// The connection ends before the answer does.
+/// Returns a response whose connection breaks before the body is complete.
 fn cut_off() -> Response {
-    let broken = futures::stream::iter([Err::<bytes::Bytes, _>(std::io::Error::other("the answer is lost"))]);
+    let broken = futures::stream::iter([Err::<bytes::Bytes, _>(std::io::Error::other("simulated lost response"))]);
     Body::from_stream(broken).into_response()
 }
 

@@ -1,4 +1,4 @@
-//! Signature Version 4, for a caller that signs and for the cloud that checks
+//! AWS Signature Version 4, used by the test client to sign requests and by the model to verify them
 //! (docs.aws.amazon.com/IAM/latest/UserGuide/reference_sigv-create-signed-request.html).
 
 use std::collections::BTreeMap;
@@ -10,22 +10,22 @@ use super::refusal::Refusal;
 
 pub const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 
-/// What is signed; header names in lower case.
+/// The parts of a request that the signature covers. Header names are lowercase.
 #[derive(Debug)]
 pub struct Signable<'a> {
     pub method: &'a str,
     pub path: &'a str,
-    /// As the URL has it, without the question mark.
+    /// The query string as it appears in the URL, without the question mark.
     pub query: &'a str,
     pub headers: &'a BTreeMap<String, String>,
     pub body: &'a [u8],
 }
 
-/// What the `Authorization` header says.
+/// A parsed `Authorization` header.
 #[derive(Debug)]
 pub struct Authorization<'a> {
     pub key_id: &'a str,
-    /// Date, region, service and `aws4_request`.
+    /// The credential scope: date, region, service and `aws4_request`.
     pub scope: &'a str,
     signed_headers: &'a str,
     signature: &'a str,
@@ -33,7 +33,7 @@ pub struct Authorization<'a> {
 
 impl<'a> Authorization<'a> {
     /// # Errors
-    /// As AWS answers a call that is not signed, or oddly.
+    /// Returns the error that AWS sends for a missing or malformed signature.
     pub fn parse(headers: &'a BTreeMap<String, String>) -> Result<Self, Refusal> {
         let absent = || Refusal::new(403, "MissingAuthenticationToken", "Request is missing Authentication Token");
         let header = headers.get("authorization").ok_or_else(absent)?;
@@ -51,7 +51,7 @@ impl<'a> Authorization<'a> {
     }
 
     /// # Errors
-    /// When something was changed on the way, or another secret was used.
+    /// Fails if the request was modified after signing, or was signed with a different secret.
     pub fn check(&self, signed: &Signable<'_>, secret: &str) -> Result<(), Refusal> {
         if self.signature == signature(signed, self.signed_headers, self.scope, secret) {
             return Ok(());
@@ -62,7 +62,8 @@ impl<'a> Authorization<'a> {
     }
 }
 
-/// The `Authorization` header of a call; it covers all `headers`, `x-amz-date` among them.
+/// Returns the `Authorization` header for a request. The signature covers all `headers`, which must include
+/// `x-amz-date`.
 #[must_use]
 pub fn sign(signed: &Signable<'_>, region: &str, service: &str, key_id: &str, secret: &str) -> String {
     let names: Vec<&str> = signed.headers.keys().map(String::as_str).collect();
@@ -99,7 +100,7 @@ fn hex(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// `get-vanilla` of AWS's published test suite.
+    /// Uses the case `get-vanilla` from the test suite that AWS publishes.
     #[test]
     fn a_published_example_is_signed_as_published_and_a_changed_one_is_refused() {
         let headers = BTreeMap::from([

@@ -1,4 +1,5 @@
-//! Target groups of network and application load balancers, and to whom these send connections.
+//! Target groups of Network and Application Load Balancers (NLB and ALB), and the rules for which targets receive
+//! connections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,8 +8,8 @@ use mtxfleet_wire::Mono;
 
 use super::Unsettled;
 
-/// How long an NLB may go on sending connections to a target that was deregistered, whatever the delay: AWS advises a
-/// delay of at least this, and users measure about as much.
+/// How long an NLB may keep sending new connections to a deregistered target, regardless of the deregistration delay.
+/// AWS recommends a delay of at least this long, and users have measured about the same.
 pub const NLB_SPREADS_WITHIN: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,14 +20,14 @@ pub enum BalancerKind {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetState {
-    /// Its first health checks run until then.
+    /// The initial health checks run until the given time.
     Initial(Mono),
     Healthy,
     Unhealthy,
     Draining {
         since: Mono,
         until: Mono,
-        /// It failed its health checks before.
+        /// Whether the target is failing its health checks.
         unhealthy: bool,
     },
 }
@@ -39,7 +40,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// State, reason and description as `DescribeTargetHealth` gives them.
+    /// Returns the state, reason and description that `DescribeTargetHealth` reports.
     #[must_use]
     pub const fn health(&self) -> (&'static str, Option<&'static str>, &'static str) {
         match self.state {
@@ -62,19 +63,19 @@ pub struct TargetGroup {
     pub kind: BalancerKind,
     pub port: u16,
     pub deregistration_delay: Duration,
-    /// `deregistration_delay.connection_termination.enabled`, NLB only.
+    /// The attribute `deregistration_delay.connection_termination.enabled` (NLB only).
     pub cuts_drained: bool,
-    /// `target_health_state.unhealthy.connection_termination.enabled`, NLB only.
+    /// The attribute `target_health_state.unhealthy.connection_termination.enabled` (NLB only).
     pub cuts_unhealthy: bool,
-    /// From registration to the first passed health check.
+    /// Time from registration until the first health check passes.
     pub first_checks: Duration,
     pub targets: Vec<Target>,
-    /// Gone from the list, and an NLB has not heard of it everywhere.
+    /// Targets that are no longer listed, but whose removal has not yet reached every NLB node.
     pub spreading: Vec<Target>,
 }
 
 impl TargetGroup {
-    /// With AWS's defaults.
+    /// Creates a target group with the AWS defaults.
     #[must_use]
     pub fn new(name: &str, kind: BalancerKind, port: u16) -> Self {
         Self {
@@ -95,7 +96,7 @@ impl TargetGroup {
         }
     }
 
-    /// One that drains is taken back.
+    /// Registers a target. A draining target becomes registered again.
     pub fn register(&mut self, instance: &str, port: Option<u16>, now: Mono) {
         let port = port.unwrap_or(self.port);
         let state = TargetState::Initial(now + self.first_checks);
@@ -107,7 +108,7 @@ impl TargetGroup {
         }
     }
 
-    /// Nothing for a target that is not there. `port`: of this one alone.
+    /// Starts draining the instance's targets, or only the one on `port` if given. Unknown targets are ignored.
     pub fn deregister(&mut self, instance: &str, port: Option<u16>, now: Mono) {
         let until = now + self.deregistration_delay;
         for target in self.targets.iter_mut().filter(|target| target.instance == instance) {
@@ -127,7 +128,7 @@ impl TargetGroup {
         }
     }
 
-    /// To whom new connections go now.
+    /// Returns the targets that currently receive new connections.
     #[must_use]
     pub fn receivers(&self, now: Mono) -> Vec<&Target> {
         let fits = |target: &&Target| match target.state {
@@ -141,11 +142,11 @@ impl TargetGroup {
         if healthy.iter().any(|target| target.state == TargetState::Healthy) {
             return healthy;
         }
-        // None is healthy: all are tried.
+        // If no target is healthy, the load balancer fails open and uses all that are not draining.
         self.targets.iter().filter(|target| !matches!(target.state, TargetState::Draining { .. })).collect()
     }
 
-    /// Whether connections that an instance has through this group live on.
+    /// Returns whether the instance's existing connections through this group stay open.
     #[must_use]
     pub fn keeps_connections(&self, instance: &str) -> bool {
         let cuts = |unhealthy: bool| self.kind == BalancerKind::Network && self.cuts_unhealthy && unhealthy;
@@ -153,7 +154,7 @@ impl TargetGroup {
             Some(TargetState::Unhealthy) => !cuts(true),
             Some(TargetState::Draining { unhealthy, .. }) => !cuts(unhealthy),
             Some(_) => true,
-            // An ALB has given requests the whole delay to end.
+            // An ALB closes connections once the deregistration delay has passed.
             None => self.kind == BalancerKind::Network && !self.cuts_drained,
         }
     }
@@ -179,7 +180,7 @@ impl TargetGroup {
     }
 }
 
-/// All target groups, by ARN.
+/// All target groups, keyed by ARN.
 #[derive(Debug, Clone, Default)]
 pub struct TargetGroups(pub BTreeMap<String, TargetGroup>);
 
@@ -192,7 +193,8 @@ impl TargetGroups {
         }
     }
 
-    /// When the group goes on with an instance that `served`: after the whole delay, even if nobody is connected.
+    /// Deregisters an instance and returns when its Auto Scaling group may proceed. If the instance was in service
+    /// (`served`), the group waits for the full delay even without connections.
     pub(super) fn deregister(
         &mut self,
         arns: &[String],
@@ -220,7 +222,7 @@ impl TargetGroups {
         last
     }
 
-    /// Whether all of these have it, and it does not drain.
+    /// Returns whether the instance is registered, and not draining, in all of these target groups.
     pub(super) fn have(&self, arns: &[String], instance: &str) -> bool {
         let has = |group: &TargetGroup| {
             let mut own = group.targets.iter().filter(|target| target.instance == instance);

@@ -1,4 +1,5 @@
-//! Groups as `packaging/aws/fleet.yaml` declares them: agents of a lab meet the hooks that those of a user meet.
+//! Reads Auto Scaling groups from `packaging/aws/fleet.yaml`, so that agents under test meet the same lifecycle hooks
+//! as in a user's stack.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::hooks::{Hook, Transition, Verdict};
 
 const TEMPLATE: &str = include_str!("../../../packaging/aws/fleet.yaml");
 
-/// Of an `AWS::AutoScaling::AutoScalingGroup`.
+/// The properties of an `AWS::AutoScaling::AutoScalingGroup`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Properties {
@@ -25,7 +26,7 @@ struct Properties {
 struct Specification {
     lifecycle_hook_name: String,
     lifecycle_transition: String,
-    /// Seconds.
+    /// In seconds.
     heartbeat_timeout: u64,
     default_result: String,
 }
@@ -46,12 +47,13 @@ impl Specification {
     }
 }
 
-/// The hooks, the tags and the protection of this resource in a stack of this name. It has no machines, and room for none.
+/// Returns a group with the hooks, tags and scale-in protection of this template resource. Its minimum, maximum and
+/// desired size are zero.
 ///
 /// # Errors
-/// When the template declares what the model does not know.
+/// Fails if the template uses a value that the model does not support.
 pub fn group(resource: &str, stack: &str) -> Result<Group> {
-    // No other function of CloudFormation stands in what is read here.
+    // The properties read here use no other CloudFormation functions.
     let text = TEMPLATE.replace("!Ref AWS::StackName", stack).replace("${AWS::StackName}", stack);
     let template: Value = serde_saphyr::from_str(&text)?;
     let properties = Properties::deserialize(&template["Resources"][resource]["Properties"])?;

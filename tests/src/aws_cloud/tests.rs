@@ -1,4 +1,4 @@
-//! What the model promises to those who are tested on it.
+//! Tests of the AWS model itself, and of the agent's AWS driver running against it.
 
 mod balancing;
 mod driver;

@@ -1,4 +1,4 @@
-//! AWS's Query protocol: form fields in, XML out.
+//! Implements the AWS Query protocol for the model. Requests are form fields and responses are XML.
 
 mod autoscaling;
 mod balancing;
@@ -15,10 +15,10 @@ use super::signature::{Authorization, Signable};
 use parameters::Parameters;
 use xml::Xml;
 
-/// What goes back. `None`: the caller hears nothing, although all was done.
+/// The status and body of a response. `None` means that the call was executed but its response is lost.
 pub type Answer = Option<(u16, String)>;
 
-/// The services, by the version that each call names.
+/// The AWS service, identified by the `Version` parameter of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Service {
     AutoScaling,
@@ -33,7 +33,7 @@ impl Service {
         }
     }
 
-    /// As signatures and rights name it.
+    /// Returns the name used in signatures and IAM permissions.
     const fn name(self) -> &'static str {
         match self {
             Self::AutoScaling => "autoscaling",
@@ -43,7 +43,7 @@ impl Service {
 }
 
 impl Cloud {
-    /// One call, from its signature to its answer. It is recorded whatever comes of it.
+    /// Authenticates and executes one call, records it in the call log, and returns the response.
     pub fn answer(&mut self, signed: &Signable<'_>) -> Answer {
         let parameters = Parameters::parse(signed.query, signed.body);
         let action = parameters.optional("Action").unwrap_or_default().to_owned();
@@ -105,7 +105,7 @@ impl Cloud {
         Ok(Xml::response(service.namespace(), action, &result, &id))
     }
 
-    /// The instances' role has all rights but those that it was denied.
+    /// Checks IAM permissions. The instance role may do everything except the actions in `Faults::denied`.
     fn check_right(&self, service: Service, action: &str, caller: Option<&str>) -> Result<(), Refusal> {
         let (Some(instance), true) = (caller, self.faults.denied.contains(action)) else { return Ok(()) };
         let (account, role, right) = (super::ACCOUNT, super::metadata::ROLE, format!("{}:{action}", service.name()));
@@ -122,7 +122,7 @@ impl Cloud {
     }
 }
 
-/// As both services refuse what they do not know.
+/// Returns the error with which both services reject an unknown action.
 fn unknown_action<T>(action: &str) -> Result<T, Refusal> {
     Err(Refusal::new(400, "InvalidAction", format!("The action {action} is not valid for this web service.")))
 }

@@ -1,4 +1,5 @@
-//! `make demo`: a fleet on this machine, a drain, and what it did to every frame.
+//! The program behind `make demo`. It starts a fleet on this machine, drains a node, and checks every frame that the
+//! readers received.
 
 use std::process::ExitCode;
 
@@ -8,21 +9,21 @@ use tracing_subscriber::EnvFilter;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> ExitCode {
-    // Silent unless asked: RUST_LOG=mtxfleet_ai_client=debug shows what the workers do.
+    // Logging is off by default. RUST_LOG=mtxfleet_ai_client=debug shows what the workers do.
     let filter = EnvFilter::from_default_env();
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     let options = demo::Options::parse();
     let done = tokio::select! {
-        // First in order: with --keep it waits for Ctrl-C itself.
+        // Poll the demo first, because with --keep it handles Ctrl-C itself.
         biased;
         done = demo::run(options) => done,
-        // What was started is stopped when the run is dropped.
+        // Dropping the demo's future stops every process that it started.
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
     match done {
         Ok(verdict) => ExitCode::from(u8::from(!verdict.holds())),
         Err(error) => {
-            eprintln!("\nThe demo could not be shown: {error:#}");
+            eprintln!("\nThe demo could not finish: {error:#}");
             ExitCode::from(2)
         }
     }

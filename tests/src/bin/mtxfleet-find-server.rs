@@ -1,7 +1,7 @@
-//! `mtxfleet-find-server`: prints the path of the real MediaMTX, downloaded first where it is neither named nor
-//! installed. Ends with 1, and says why, where it cannot be had.
+//! `mtxfleet-find-server` prints the path of the real MediaMTX, and downloads it first if it is neither configured nor
+//! installed. If MediaMTX is unavailable, the program prints why and exits with status 1.
 //!
-//! `make test` asks once and tells all tests by `$MEDIAMTX_BIN`.
+//! `make test` runs this once and passes the path to all tests in `$MEDIAMTX_BIN`.
 
 use std::process::ExitCode;
 
@@ -14,7 +14,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         Ok(Err(reasons)) => {
-            eprintln!("no MediaMTX: {}", reasons.join("; "));
+            eprintln!("MediaMTX is not available: {}", reasons.join("; "));
             ExitCode::FAILURE
         }
         Err(error) => {

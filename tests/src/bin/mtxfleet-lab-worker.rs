@@ -1,14 +1,16 @@
-//! A worker as a process of its own, to be killed and started again: it says what it does with each frame, one line
-//! each, and then that it is done with it.
+//! A worker that runs as a separate process, so that tests can kill and restart it. It prints one line for each frame
+//! and then marks the frame as done.
 //!
 //! ```text
-//! start resumed 25               how it began
-//! F HASH new|early|replayed|recorded TIME   a frame, by the hash of its pictures, and its time in ticks; those for decoding only
-//!                                are left out. `early` came live, so soon that an earlier life may have had it
-//! G AFTER|- BEFORE               a gap
-//! R BACKLOG                      how far it is behind, in seconds
-//! C RATE                         it has caught up: seconds of the recording that it handed over in a second
+//! start resumed 25                          how the worker started
+//! F HASH new|early|replayed|recorded TIME   a frame: the hash of its slices and its RTP time in ticks
+//! G AFTER|- BEFORE                          a gap
+//! R BACKLOG                                 how far the worker is behind, in seconds
+//! C RATE                                    caught up, at RATE seconds of recording per second
 //! ```
+//!
+//! Decode-only frames are omitted. An `early` frame arrived live, but so soon after the start that the previous run may
+//! already have processed it.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -19,15 +21,16 @@ use mtxfleet_ai_client::{Checkpoints, Codec, Item, Start, Stream, StreamConfig};
 use mtxfleet_tests::compare::vcl_hash_annex_b;
 use mtxfleet_tests::plain_reader::VideoCodec;
 
-/// Longer than a node takes to come back after a crash. With `MTXFLEET_LAB_IMPATIENT` it is as programs have it that set nothing.
+/// Longer than a node needs to recover from a crash. If `MTXFLEET_LAB_IMPATIENT` is set, the library's default applies
+/// instead.
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(16);
 
-/// URL, cluster, stream, worker, token, journal, Redis or `-`, agents.
+/// The arguments are URL, cluster, stream, worker, token, journal, Redis URL or `-`, and the agents' URLs.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [url, cluster, stream, worker, token, journal, redis, agents @ ..] = &args[..] else {
-        anyhow::bail!("URL CLUSTER STREAM WORKER TOKEN JOURNAL REDIS|- AGENT...");
+        anyhow::bail!("usage: mtxfleet-lab-worker URL CLUSTER STREAM WORKER TOKEN JOURNAL REDIS|- AGENT...");
     };
     let checkpoints = Checkpoints {
         every_frames: 5,
@@ -74,7 +77,7 @@ async fn main() -> Result<()> {
                     let seconds = (frame.rtp_time - from) as f64 / f64::from(frames.tracks()[frame.track].clock_rate);
                     writeln!(out, "C {}", seconds / began.elapsed().as_secs_f64())?;
                 }
-                let bytes = frame.data.annex_b().context("video comes as Annex B")?;
+                let bytes = frame.data.annex_b().context("video is not in Annex B format")?;
                 if let Some(hash) = vcl_hash_annex_b(codec, bytes) {
                     let kind = match (frame.replayed, frame.recorded) {
                         (true, true) => "replayed",

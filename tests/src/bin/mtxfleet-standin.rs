@@ -1,15 +1,16 @@
-//! `mtxfleet-standin CONFIG.yml`: serves RTSP, API and metrics in the place of MediaMTX. See `mtxfleet_tests::standin`.
+//! `mtxfleet-standin CONFIG.yml` runs the mock MediaMTX server, which serves RTSP, the API and metrics. See
+//! `mtxfleet_tests::mock_server`.
 
 use std::{io::IsTerminal, path::PathBuf, process::ExitCode, sync::atomic::Ordering};
 
 use clap::Parser;
 use mtxfleet_tests::standin::{self, config::Config};
 
-/// A small stand-in for MediaMTX: RTSP over TCP, API and metrics, from the same configuration file.
+/// A mock MediaMTX server for tests. It reads a mediamtx.yml and serves RTSP over TCP, the API and metrics.
 #[derive(Debug, Parser)]
 #[command(version = standin::VERSION)]
 struct Arguments {
-    /// The mediamtx.yml to serve.
+    /// Path of the mediamtx.yml file.
     config: PathBuf,
 }
 
@@ -26,16 +27,17 @@ async fn main() -> ExitCode {
     }
 }
 
-/// Until SIGTERM or SIGINT, which end it at once, as they end the real one. SIGUSR1 makes what it pulls stand still.
+/// Serves until SIGTERM or SIGINT and then exits immediately, as MediaMTX does. SIGUSR1 stalls all pulled streams.
 async fn serve(arguments: Arguments) -> anyhow::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let yaml = std::fs::read_to_string(&arguments.config)
         .map_err(|error| anyhow::anyhow!("{}: {error}", arguments.config.display()))?;
     let config = Config::parse(&yaml)?;
-    // So agents try a file: the real one reads it, and ends since this address is taken.
+    // Agents validate a configuration by starting MediaMTX with this variable set to an address that is in use.
+    // MediaMTX parses the file and then fails to listen, so the mock does the same.
     if let Ok(address) = std::env::var("MTX_METRICSADDRESS") {
         println!("ERR listen tcp {address}");
-        anyhow::bail!("{address} is taken");
+        anyhow::bail!("{address} is already in use");
     }
     tokio::spawn(follow(arguments.config, yaml, config.clone()));
     let mut still = signal(SignalKind::user_defined1())?;
@@ -52,7 +54,7 @@ async fn serve(arguments: Arguments) -> anyhow::Result<()> {
     }
 }
 
-/// Takes the users of the file whenever that has changed.
+/// Reloads the users whenever the configuration file changes.
 async fn follow(file: PathBuf, mut known: String, config: Config) {
     loop {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;

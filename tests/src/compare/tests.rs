@@ -2,18 +2,19 @@ use super::*;
 
 const INTERVAL: Duration = Duration::from_millis(40);
 
-/// Frames with these contents, one every 40 ms.
+/// Returns frames with these hashes, 40 ms apart.
 fn sequence(start: Instant, contents: &[u64]) -> Vec<Arrival> {
     contents.iter().enumerate().map(|(n, hash)| Arrival { hash: *hash, at: start + INTERVAL * n as u32 }).collect()
 }
 
-/// The camera sends 0..200; the reader gets `contents`, reading ends right after its last frame.
+/// Compares a reader that received `contents` with a camera that sent frames 0 to 199. Reading stops at the reader's
+/// last frame.
 fn against_200(contents: &[u64]) -> Comparison {
     let start = Instant::now();
     let truth = sequence(start, &(0..200).collect::<Vec<_>>());
     let reader = sequence(start, contents);
     let ended = reader.last().expect("some").at;
-    compare(&truth, &reader, ended).expect("comparable")
+    compare(&truth, &reader, ended).expect("the frames can be compared")
 }
 
 #[test]
@@ -44,16 +45,16 @@ fn the_same_frames_are_perfect_and_only_the_readers_range_counts() {
 fn the_longest_delay_is_against_the_same_frame_at_the_camera_and_not_its_stutter() {
     let start = Instant::now();
     let mut truth = sequence(start, &(0..200).collect::<Vec<_>>());
-    // The camera stutters by 300 ms; the way to the reader is 5 ms shorter than to the recording.
+    // The camera pauses for 300 ms, and frames reach the reader 5 ms earlier than the reference.
     truth[120..].iter_mut().for_each(|frame| frame.at += Duration::from_millis(300));
     let mut reader = truth.clone();
     truth.iter_mut().for_each(|frame| frame.at += Duration::from_millis(5));
     let ended = reader[199].at;
-    assert_eq!(compare(&truth, &reader, ended).expect("comparable").longest_delay_ms, 0);
+    assert_eq!(compare(&truth, &reader, ended).expect("the frames can be compared").longest_delay_ms, 0);
     // A handover holds two frames back.
     reader[60].at += Duration::from_millis(70);
     reader[61].at += Duration::from_millis(30);
-    let seen = compare(&truth, &reader, ended).expect("comparable");
+    let seen = compare(&truth, &reader, ended).expect("the frames can be compared");
     assert_eq!((seen.longest_delay_ms, seen.camera_pause_ms), (70, 340));
 }
 
@@ -62,12 +63,12 @@ fn frames_that_waited_for_the_reader_to_begin_are_not_late() {
     let start = Instant::now();
     let truth = sequence(start, &(0..200).collect::<Vec<_>>());
     let mut reader = truth.clone();
-    // Ten frames came at once, when the reader had joined.
+    // The first ten frames arrive in a burst when the reader joins.
     let joined = truth[10].at;
     reader[..10].iter_mut().for_each(|frame| frame.at = joined);
-    assert_eq!(compare(&truth, &reader, truth[199].at).expect("comparable").longest_delay_ms, 0);
+    assert_eq!(compare(&truth, &reader, truth[199].at).expect("the frames can be compared").longest_delay_ms, 0);
     reader[11].at += Duration::from_millis(30);
-    assert_eq!(compare(&truth, &reader, truth[199].at).expect("comparable").longest_delay_ms, 30);
+    assert_eq!(compare(&truth, &reader, truth[199].at).expect("the frames can be compared").longest_delay_ms, 30);
 }
 
 #[test]
@@ -101,8 +102,8 @@ fn a_reader_that_was_cut_off_has_lost_what_came_until_reading_ended() {
     let start = Instant::now();
     let truth = sequence(start, &(0..200).collect::<Vec<_>>());
     let reader = sequence(start, &(0..50).collect::<Vec<_>>());
-    let seen = compare(&truth, &reader, truth[199].at).expect("comparable");
-    // All but the last three seconds, which may have been on its way.
+    let seen = compare(&truth, &reader, truth[199].at).expect("the frames can be compared");
+    // Frames from the last three seconds may still be in flight, so they are not counted.
     assert_eq!((seen.sent, seen.lost), (125, 75));
     assert_eq!(seen.longest_pause_ms, 150 * 40);
 }
@@ -110,19 +111,19 @@ fn a_reader_that_was_cut_off_has_lost_what_came_until_reading_ended() {
 #[test]
 fn repeated_pictures_are_placed_by_their_neighbours() {
     let start = Instant::now();
-    // 7 stands three times, twice running.
+    // Frame 7 occurs three times, twice in a row.
     let camera = [1, 2, 7, 7, 3, 4, 5, 6, 8, 9, 10, 11, 12, 13, 7, 14, 15, 16, 17, 18, 19, 20];
     let truth = sequence(start, &camera);
-    let all = compare(&truth, &sequence(start, &camera), truth[21].at).expect("comparable");
+    let all = compare(&truth, &sequence(start, &camera), truth[21].at).expect("the frames can be compared");
     assert!(all.is_perfect(), "{all:?}");
 
-    // One of the pair is missing, and the reader that begins at the third.
-    let one_missing = compare(&truth, &sequence(start, &[1, 2, 7, 3, 4]), start + INTERVAL * 5).expect("comparable");
+    // One reader misses one of the pair, and another starts at the third occurrence.
+    let one_missing = compare(&truth, &sequence(start, &[1, 2, 7, 3, 4]), start + INTERVAL * 5).expect("the frames can be compared");
     assert_eq!((one_missing.lost, one_missing.duplicated, one_missing.out_of_order), (1, 0, 0));
-    let late = compare(&truth, &sequence(start, &[7, 14, 15]), start + INTERVAL * 3).expect("comparable");
+    let late = compare(&truth, &sequence(start, &[7, 14, 15]), start + INTERVAL * 3).expect("the frames can be compared");
     assert_eq!((late.sent, late.lost), (3, 0));
-    // Three where the camera had two.
-    let tripled = compare(&truth, &sequence(start, &[1, 2, 7, 7, 7, 3]), start).expect("comparable");
+    // This reader gets three copies where the camera sent two.
+    let tripled = compare(&truth, &sequence(start, &[1, 2, 7, 7, 7, 3]), start).expect("the frames can be compared");
     assert!(!tripled.is_perfect(), "{tripled:?}");
 }
 
@@ -131,7 +132,7 @@ fn a_still_scene_is_refused_rather_than_guessed_at() {
     let start = Instant::now();
     let contents: Vec<u64> = (0..100).map(|n| n / 2).collect();
     let truth = sequence(start, &contents);
-    let refused = compare(&truth, &truth, start).expect_err("too much alike");
+    let refused = compare(&truth, &truth, start).expect_err("too many repeated frames");
     assert_eq!(refused, CannotCompare::TooMuchAlike { repeated: 50, frames: 100 });
 }
 
@@ -147,7 +148,7 @@ fn nothing_received_and_nothing_in_common_are_errors_not_zero_losses() {
 #[test]
 fn pictures_of_an_elementary_stream_are_told_apart_by_their_first_slice() {
     let stream = |units: &[&[u8]]| units.iter().flat_map(|unit| [&[0, 0, 0, 1], *unit].concat()).collect::<Vec<u8>>();
-    // Parameter sets, a picture of two slices, a delimiter, a picture of one.
+    // An SPS, a frame of two slices, a delimiter, and a frame of one slice.
     let h264: [&[u8]; 5] = [&[0x67, 1], &[0x65, 0x88, 1], &[0x65, 0x11, 2], &[0x09, 0xf0], &[0x41, 0x9a, 3]];
     let found = vcl_hashes_annex_b(VideoCodec::H264, &stream(&h264));
     let apart =

@@ -1,20 +1,20 @@
-//! A small chart for the terminal: nodes and readers over the day.
+//! Draws a terminal chart of the number of nodes and readers over the simulated day.
 
 use super::day::Look;
 
-/// Columns, three to an hour.
+/// The number of columns, three per simulated hour.
 const WIDTH: usize = 72;
 
 const EIGHTHS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 pub(super) fn print(looks: &[Look], max: u32) {
-    println!("\nNodes over the day (█ paid for, of {max} at most), and readers\n");
+    println!("\nDistribution nodes (at most {max} allowed) and readers over the simulated day\n");
     for line in lines(looks) {
         println!("{line}");
     }
 }
 
-/// The chart's lines, the top one first.
+/// Returns the lines of the chart from top to bottom.
 fn lines(looks: &[Look]) -> Vec<String> {
     let columns = columns(looks);
     let top = columns.iter().map(|look| look.paid).max().unwrap_or(0);
@@ -25,12 +25,13 @@ fn lines(looks: &[Look]) -> Vec<String> {
     };
     let mut lines: Vec<String> = (1..=top).rev().map(row).collect();
     let readers: String = columns.iter().map(|look| EIGHTHS[(look.readers * 8).div_ceil(most) as usize]).collect();
-    lines.push(format!("  readers  |{readers}| {most} at most"));
+    lines.push(format!("  readers  |{readers}| peak {most}"));
     lines.push(format!("            {:<18}{:<18}{:<18}{:<12}24 h", 0, 6, 12, 18));
     lines
 }
 
-/// One look for each column: the one with the most nodes in its twenty minutes, or else the one before.
+/// Picks one sample per column: the sample with the most nodes in those twenty minutes, or the previous sample if there
+/// is none.
 fn columns(looks: &[Look]) -> Vec<Look> {
     let mut columns = Vec::with_capacity(WIDTH);
     let mut last = looks.first().copied();
@@ -54,7 +55,7 @@ mod tests {
         let filled = |line: &str| line.matches('█').count();
         assert_eq!(filled(&drawn[0]), 18, "three nodes for a quarter of the day: {drawn:#?}");
         assert_eq!(filled(&drawn[1]), WIDTH);
-        assert!(drawn[3].contains('▁') && drawn[3].contains('█') && drawn[3].ends_with("40 at most"), "{drawn:#?}");
+        assert!(drawn[3].contains('▁') && drawn[3].contains('█') && drawn[3].ends_with("peak 40"), "{drawn:#?}");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! A day in three minutes: viewers come and go tenfold, and the distribution cluster follows them.
+//! The second part of the demo, which simulates 24 hours in three minutes. The number of viewers rises tenfold and
+//! falls again, and the distribution cluster scales to match.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,13 +19,13 @@ use crate::lab::reader::ReconnectingReader;
 use crate::lab::wait::{PATIENCE, wait_for};
 use crate::server_binary::ServerBinary;
 
-/// A day of 24 hours.
+/// The real time that the simulated 24 hours take.
 const DAY: Duration = Duration::from_secs(180);
 
-/// One worker on each camera all day, and one plain reader, which every drain of its node cuts off.
+/// Each camera has one worker and one plain reader all day. The plain reader is disconnected whenever its node drains.
 const AUDIENCE: PerCamera = PerCamera { workers: 1, controls: 1, viewers: 0 };
 
-/// Viewers by the hour; between these, a straight line. A flash crowd at noon, the peak in the evening.
+/// Pairs of hour and number of viewers, interpolated linearly. There is a spike at noon and a peak in the evening.
 const VIEWERS: [(f64, f64); 11] = [
     (0.0, 4.0),
     (6.0, 4.0),
@@ -39,47 +40,48 @@ const VIEWERS: [(f64, f64); 11] = [
     (24.0, 4.0),
 ];
 
-/// Viewers, workers and plain readers that one node carries here.
+/// The capacity of one node in the demo, counting viewers, workers and plain readers.
 const READERS_PER_NODE: u32 = 10;
 
 const MIN: u32 = 2;
 const MAX: u32 = 6;
 
-/// From this hour on nodes without a worker are protected until one with workers has been chosen to go: the evening is to
-/// show that workers survive it. (By itself an orchestrator takes the cheapest first: those without.)
+/// From this hour, nodes without workers are protected until a node with workers has been chosen for a drain. The
+/// orchestrator would otherwise drain the nodes without workers first, and the demo would not show that workers survive
+/// a scale-in.
 const EVENING: f64 = 21.0;
 
-/// Viewers join and leave in steps of this.
+/// How often the number of viewers is adjusted.
 const STEP: Duration = Duration::from_millis(250);
 
-/// The fleet is looked at this often.
+/// How often the fleet is sampled.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// After midnight the cluster may take so long to be small again: what was begun is ended.
+/// How long after midnight the cluster may take to finish its drains and return to its minimum size.
 const SMALL_AGAIN_WITHIN: Duration = Duration::from_secs(60);
 
-/// One look at the fleet.
+/// One sample of the fleet's size and load.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Look {
     /// Hours since midnight.
     pub(super) hour: f64,
-    /// Everybody who reads.
+    /// The number of workers, plain readers and viewers.
     pub(super) readers: u32,
-    /// Instances that are paid for: those that launch, serve, or end.
+    /// Instances that would be billed: those that are launching, in service or terminating.
     pub(super) paid: u32,
-    /// Of these, those that serve.
+    /// Instances that are in service.
     pub(super) serving: u32,
 }
 
-/// What the day came to.
+/// The results of the simulated day.
 #[derive(Debug, Serialize)]
 pub struct Day {
     pub(super) looks: Vec<Look>,
-    /// Minutes that instances ran.
+    /// The total running time of all instances, in minutes.
     pub(super) node_minutes: f64,
-    /// Instances at the peak.
+    /// The largest number of instances at any time.
     pub(super) peak: u32,
-    /// The same for a cluster that is as large all day as this one was at its peak.
+    /// The node-minutes of a cluster that stays at the peak size all day.
     pub(super) fixed_node_minutes: f64,
     pub(super) launched: u32,
     pub(super) drained: u32,
@@ -87,7 +89,8 @@ pub struct Day {
 }
 
 impl Day {
-    /// It grew, it shrank again through drains that met workers, and no worker lost, repeated or disordered a frame.
+    /// Returns whether the cluster scaled out and in, at least one worker moved, and every worker received every frame
+    /// once and in order.
     #[must_use]
     pub fn holds(&self) -> bool {
         self.results.imperfect().next().is_none() && self.grew_and_shrank() && self.handovers() > 0
@@ -103,13 +106,13 @@ impl Day {
     }
 }
 
-/// Starts a fleet whose distribution nodes come from a local cloud, and lives a day with it.
+/// Starts a fleet whose distribution nodes come from the local cloud driver, and runs the simulated day.
 ///
 /// # Errors
-/// When a part of the fleet does not come up, or does not answer: then nothing was shown.
+/// Fails if a part of the fleet does not start or stops responding.
 pub(super) async fn run(server: Option<ServerBinary>) -> Result<(Lab, Day)> {
     let began = Instant::now();
-    progress::title("A day in three minutes: the cluster follows its load");
+    progress::title("Part 2: autoscaling over a simulated day (takes three minutes)");
     let cloud = CloudSettings {
         min: MIN,
         max: MAX,
@@ -138,7 +141,7 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(Lab, Day)> {
         let hour = 24.0 * midnight.elapsed().as_secs_f64() / DAY.as_secs_f64();
         let wanted = viewers_at(hour);
         while viewers.len() > wanted {
-            // Dropping it closes the connection; a viewer says no goodbye.
+            // Dropping the viewer closes its connection without a TEARDOWN.
             viewers.pop();
         }
         while viewers.len() < wanted {
@@ -154,9 +157,9 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(Lab, Day)> {
     if let Some(kept) = &mut kept {
         kept.end().await?;
     }
-    // The last drains of the evening are seen to their end.
+    // Let the last drains of the evening finish.
     let cloud = lab.cloud()?;
-    wait_for("the cluster to be small again", SMALL_AGAIN_WITHIN, async || {
+    wait_for("the cluster to return to its minimum size", SMALL_AGAIN_WITHIN, async || {
         let paid = cloud.present().await?;
         anyhow::ensure!(paid as u32 <= MIN, "{paid} instances");
         Ok(())
@@ -165,7 +168,7 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(Lab, Day)> {
     watch.last_look(viewers.len()).await?;
     audience.wait_for_more(25, PATIENCE).await?;
     drop(viewers);
-    progress::note("Comparing what every reader got with what its camera sent ...");
+    progress::note("Comparing the frames that each reader received with the frames that its camera sent...");
     let results = audience.finish().await?;
     let day = watch.day(results);
     super::table::print(&lab, &day.results);
@@ -174,10 +177,10 @@ pub(super) async fn run(server: Option<ServerBinary>) -> Result<(Lab, Day)> {
     Ok((lab, day))
 }
 
-/// Nodes that are protected for a while.
+/// Nodes that are temporarily protected from scale-in.
 struct Kept {
     nodes: Vec<CloudNode>,
-    /// Nodes chosen to be drained before that.
+    /// How many nodes had been chosen for a drain when the protection began.
     drained_before: u32,
 }
 
@@ -202,7 +205,8 @@ impl Kept {
     }
 }
 
-/// The more, the earlier in the list: half of the viewers watch the first camera.
+/// Chooses a camera for the viewer with this number. Earlier cameras are more popular, and half of the viewers watch
+/// the first.
 fn favourite(lab: &Lab, number: usize) -> &str {
     let ranks = [0, 1, 0, 2, 0, 1, 0, 3];
     &lab.cameras[ranks[number % ranks.len()] % lab.cameras.len()].name
@@ -217,16 +221,17 @@ fn viewers_at(hour: f64) -> usize {
     .round() as usize
 }
 
-/// Looks at the fleet as the hours pass, and tells what changed.
+/// Samples the fleet during the day and prints each scaling decision.
 struct Watch<'a> {
     lab: &'a Lab,
-    /// Readers that stay all day.
+    /// The number of readers that stay connected all day.
     steady: u32,
     looked: Option<Instant>,
     looks: Vec<Look>,
     node_seconds: f64,
     seconds: f64,
-    /// The last decision of each orchestrator that was told: a successor does not end its predecessor's list.
+    /// The number of the last decision printed for each orchestrator. A new orchestrator does not continue its
+    /// predecessor's numbering.
     told: BTreeMap<NodeId, u64>,
     launched: u32,
     drained: u32,
@@ -275,9 +280,9 @@ impl<'a> Watch<'a> {
         self.look(24.0, viewers).await
     }
 
-    /// Decisions since the last look that do something.
+    /// Returns the decisions since the last sample that launch or drain nodes.
     async fn news(&mut self) -> Result<Vec<DecisionView>> {
-        let seen_by = self.lab.of_role(Role::Ingestion).next().context("the lab has no ingestion node")?;
+        let seen_by = self.lab.of_role(Role::Ingestion).next().context("the test cluster has no ingestion node")?;
         let views = seen_by.agent.orchestrators().await?;
         let decisions =
             views.into_iter().filter(|view| view.role == Role::Distribution).flat_map(|view| view.decisions);
@@ -313,6 +318,6 @@ mod tests {
         let day: Vec<usize> = (0..=240).map(|tenth| viewers_at(f64::from(tenth) / 10.0)).collect();
         let (least, most) = (day.iter().min().expect("some"), day.iter().max().expect("some"));
         assert_eq!(*most, 10 * least);
-        assert_eq!(day.first(), day.last(), "the next day begins as this one");
+        assert_eq!(day.first(), day.last(), "the day must end with as many viewers as it started with");
     }
 }

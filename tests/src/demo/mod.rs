@@ -1,5 +1,5 @@
-//! The demo, in two parts. First one ingestion and three distribution nodes, four cameras, workers and plain readers
-//! through the load balancer, and drains in the midst of it. Then [`day`]: the same fleet sizes itself.
+//! The demo, which has two parts. The first runs one ingestion node, three distribution nodes and four cameras, and
+//! drains a node while workers and viewers are reading. The second, [`day`], shows the fleet scaling automatically.
 
 mod chart;
 mod day;
@@ -25,61 +25,62 @@ use crate::lab::node::Settings;
 use crate::lab::wait::PATIENCE;
 use crate::lab::{Lab, drain};
 
-/// Drains a node of a fleet on this machine, and compares every frame that every reader got with what its camera sent.
+/// Starts a fleet on this machine, drains a node, and checks every frame that each reader received against what its
+/// camera sent.
 #[derive(Debug, Parser)]
 #[command(name = "mtxfleet-demo")]
 pub struct Options {
-    /// Write everything that was measured to this file, as JSON
+    /// Write all measurements to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
-    /// Leave the fleet running afterwards, with its addresses shown, until Ctrl-C
+    /// Keep the fleet running after the demo and print its addresses; stop it with Ctrl-C
     #[arg(long)]
     pub keep: bool,
-    /// Drains, one after the other; each drained node comes back before the next
+    /// Number of drains to run in sequence; each drained node returns to service before the next drain
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub drains: u32,
-    /// The first drain alone, without the day after it
+    /// Run only the drain and skip the three-minute autoscaling part
     #[arg(long)]
     pub quick: bool,
-    /// Run the stand-in even where MediaMTX is found
+    /// Use the mock server even if MediaMTX is available
     #[arg(long)]
     pub stand_in: bool,
 }
 
-/// What `--json` writes.
+/// The report that `--json` writes.
 #[derive(Debug, Serialize)]
 struct Report<'a> {
-    /// `mediamtx v1.20.1`, or `stand-in`.
+    /// The media server used, such as `mediamtx v1.20.1`, or the mock server.
     server: String,
     /// The last drain.
     drain: &'a DrainRecord,
-    /// All drains, the last one too.
+    /// All drains, including the last.
     drains: &'a [DrainRecord],
     #[serde(flatten)]
     results: &'a Results,
-    /// The day, unless `--quick` left it out.
+    /// The simulated day, which `--quick` omits.
     #[serde(skip_serializing_if = "Option::is_none")]
     day: Option<&'a Day>,
 }
 
 const BALANCER: &str = "lb-2";
 
-/// Readers of each camera.
+/// The readers of each camera.
 const AUDIENCE: PerCamera = PerCamera { workers: 2, controls: 2, viewers: 0 };
 
-/// Frames that every worker gets before the first drain, between drains and after the last: 3 s.
+/// Frames that every worker must receive before the first drain and after each drain (3 seconds of video).
 const AT_REST: usize = 75;
 
-/// Longest that a drain may take here.
 const DRAIN_WITHIN: Duration = Duration::from_secs(90);
 
-/// Starts the fleet, drains, compares and shows it all.
+/// Runs the demo and prints its progress and results.
 ///
 /// # Errors
-/// When a part of the fleet does not come up or a drain does not end: then nothing was shown, neither good nor bad.
+/// Fails if a part of the fleet does not start or a drain does not finish. Lost frames are reported in the outcome, not
+/// as an error.
 pub async fn run(options: Options) -> Result<Verdict> {
     let began = Instant::now();
-    progress::title("mtxfleet: a drain that loses no frame");
+    progress::title("mtxfleet demo: draining a node without losing a frame");
     let mut builder = Lab::builder().cameras(CameraKind::DEMO).settings(Settings::demo());
     if options.stand_in {
         builder = builder.server(crate::server_binary::find_stand_in()?);
@@ -110,7 +111,7 @@ pub async fn run(options: Options) -> Result<Verdict> {
         last = Some(node);
     }
 
-    progress::note("Comparing what every reader got with what its camera sent ...");
+    progress::note("Comparing the frames that each reader received with the frames that its camera sent...");
     let results = audience.finish().await?;
     table::print(&lab, &results);
     let mut verdict = Verdict::of(&results, records.len(), began.elapsed());
@@ -119,18 +120,18 @@ pub async fn run(options: Options) -> Result<Verdict> {
         (lab, None)
     } else {
         let server = options.stand_in.then(|| lab.server.clone());
-        // Two fleets at once are too many for a small machine.
+        // Stop the first fleet, because a small machine cannot run two at once.
         drop((balancer, lab));
         let (lab, day) = day::run(server).await?;
         (lab, Some(day))
     };
     if let Some(path) = &options.json {
-        let drain = records.last().context("no drain was done")?;
+        let drain = records.last().context("no drain was run")?;
         let server = lab.server.kind.to_string();
         let report = Report { server, drain, drains: &records, results: &results, day: day.as_ref() };
         let text = serde_json::to_string_pretty(&report)?;
         std::fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))?;
-        progress::note(&format!("Written to {}", path.display()));
+        progress::note(&format!("Wrote the results to {}", path.display()));
     }
     if let Some(day) = day {
         verdict = verdict.with(&day, began.elapsed());
@@ -143,7 +144,8 @@ pub async fn run(options: Options) -> Result<Verdict> {
     Ok(verdict)
 }
 
-/// The node with the most workers, of those that a plain reader is on, and the balancer: these have to meet the same drain.
+/// Chooses the node to drain. It should serve both a plain reader and the balancer, so that all kinds of reader go
+/// through the same drain. Among such nodes, the one with the most legs is chosen.
 async fn choose(lab: &Lab) -> Result<NodeId> {
     let mut best: Option<([bool; 2], usize, NodeId)> = None;
     for (node, legs) in lab.legs().await? {
@@ -155,17 +157,17 @@ async fn choose(lab: &Lab) -> Result<NodeId> {
             best = Some(candidate);
         }
     }
-    Ok(best.context("the lab has no distribution node")?.2)
+    Ok(best.context("the test cluster has no distribution node")?.2)
 }
 
-/// Undrains a node, and waits until it is in service and HAProxy sends to it again.
+/// Undrains a node and waits until it is in service and HAProxy routes to it again.
 async fn bring_back(lab: &Lab, node: &NodeId) -> Result<()> {
     let agent = &lab.node(node)?.agent;
-    agent.undrain().await?.with_context(|| format!("{node} does not come back"))?;
+    agent.undrain().await?.with_context(|| format!("{node} refused to return to service"))?;
     lab.wait_in_service(node, PATIENCE).await
 }
 
-/// Distribution nodes in the order of their names.
+/// Returns the distribution nodes, ordered by name.
 fn distribution(lab: &Lab) -> impl Iterator<Item = &crate::lab::node::Node> {
     lab.of_role(Role::Distribution)
 }

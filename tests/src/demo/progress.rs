@@ -1,4 +1,4 @@
-//! What the demo says while it runs.
+//! Prints the demo's progress while it runs.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
@@ -22,9 +22,10 @@ pub(super) fn note(text: &str) {
 pub(super) fn fleet(lab: &Lab, took: Duration) {
     let cameras: Vec<String> = lab.cameras.iter().map(|c| format!("{} {}", c.name, c.kind.words())).collect();
     let nodes = lab.nodes.len() - distribution(lab).count();
-    println!("  server    {}", lab.server.kind);
+    let is_mock = lab.server.kind == crate::server_binary::ServerKind::StandIn;
+    println!("  server    {}{}", lab.server.kind, if is_mock { " (a mock server, not the real MediaMTX)" } else { "" });
     println!(
-        "  fleet     {nodes} ingestion + {} distribution nodes, Redis, HAProxy; up after {:.1} s",
+        "  fleet     {nodes} ingestion node, {} distribution nodes, Redis and HAProxy (started in {:.1} s)",
         distribution(lab).count(),
         took.as_secs_f64()
     );
@@ -34,22 +35,23 @@ pub(super) fn fleet(lab: &Lab, took: Duration) {
 
 fn status_page(lab: &Lab) {
     if let Some(node) = lab.nodes.first() {
-        println!("  page      {}/ shows it in a browser, while this runs", node.agent.url());
+        println!("  status    open {}/ in a browser while the demo runs", node.agent.url());
     }
 }
 
 pub(super) fn audience(audience: &Audience, after: Duration) {
     println!(
-        "  readers   {} AI workers; {} plain RTSP viewers through `mtxfleet balancer`; {} through HAProxy, as the control",
+        "  readers   {} AI workers that use the mtxfleet client library\n            {} RTSP viewers \
+         through `mtxfleet balancer`\n            {} RTSP viewers through HAProxy, for comparison",
         audience.workers.len(),
         audience.held.len(),
         audience.controls.len()
     );
-    println!("            all receive after {:.1} s", after.as_secs_f64());
+    println!("            all are receiving video after {:.1} s", after.as_secs_f64());
 }
 
 pub(super) async fn drain_begins(lab: &Lab, drained: &NodeId, number: u32, of: u32) -> Result<()> {
-    println!("\nWho reads what where (workers and the balancer + viewers connected to the node)");
+    println!("\nReaders on each node, per camera (workers and mtxfleet balancer + HAProxy viewers)");
     for node in distribution(lab) {
         let member = node.agent.member().await?;
         let streams = node.agent.streams().await?;
@@ -61,11 +63,11 @@ pub(super) async fn drain_begins(lab: &Lab, drained: &NodeId, number: u32, of: u
         println!("{mark} {:<8} {state:<9} {}", node.id.as_str(), carries.join("   "));
     }
     let which = if of > 1 { format!(" ({number} of {of})") } else { String::new() };
-    println!("\nDraining {drained}, the busiest{which}");
+    println!("\nDraining {drained}, the busiest node{which}");
     Ok(())
 }
 
-/// Shows a drain's phases as they pass.
+/// Prints each phase of a drain as it completes.
 #[derive(Debug, Default)]
 pub(super) struct Phases {
     shown: usize,
@@ -102,9 +104,10 @@ impl Phases {
         let moved = record.legs.iter().filter(|leg| matches!(leg.how, LegEnd::Moved(_))).count();
         let seconds = record.ended.since(record.started).as_secs_f64();
         let out = record.out_of_balancer_seconds.map_or_else(|| "unknown".to_owned(), |s| format!("{s:.1} s"));
-        println!("  {:?} after {seconds:.1} s; out of the load balancer after {out}", record.outcome);
+        println!("  {:?} after {seconds:.1} s. Time until the load balancer stopped sending new connections: {out}.", record.outcome);
         println!(
-            "  {moved} of {} streams of workers and of the balancer moved; of the viewers {} left by themselves, {} were disconnected",
+            "  {moved} of {} worker and balancer connections moved to other nodes.\n  Of the HAProxy \
+             viewers, {} left on their own and {} had to be disconnected.",
             record.legs.len(),
             record.viewers_left,
             record.viewers_disconnected + record.readers_disconnected
@@ -113,7 +116,7 @@ impl Phases {
 
     fn clear_line(&mut self) {
         if self.line_open {
-            // Back to the start, and erase to the end (ECMA-48, EL).
+            // Return to the start of the line and erase it (ECMA-48, EL).
             print!("\r\x1b[K");
             self.line_open = false;
         }
@@ -122,7 +125,7 @@ impl Phases {
 
 fn phase_line(phase: Phase, seconds: f64, timed_out: bool, waiting_for: &[String]) {
     let late = if timed_out {
-        format!("  ended at its deadline, waiting for {}", waiting_for.join("; "))
+        format!("  timed out waiting for {}", waiting_for.join("; "))
     } else {
         String::new()
     };
@@ -130,46 +133,48 @@ fn phase_line(phase: Phase, seconds: f64, timed_out: bool, waiting_for: &[String
 }
 
 pub(super) fn day_begins(lab: &Lab, audience: &Audience, min: u32, max: u32, per_node: u32, after: Duration) {
-    println!("  fleet     {} ingestion node, {min} to {max} distribution nodes from a local cloud", lab.nodes.len());
+    println!("  fleet     {} ingestion node and {min} to {max} distribution nodes, launched as local processes", lab.nodes.len());
     status_page(lab);
-    println!("  policy    {per_node} readers for each node; up after 2 s, down after 8 s below");
+    println!("  policy    {per_node} readers per node; scale out after 2 s of high load, scale in after 8 s of low load");
     println!(
-        "  readers   {} AI workers and {} plain readers all day; 4 to 40 viewers more",
+        "  readers   {} AI workers and {} RTSP viewers all day, plus 4 to 40 viewers that come and go",
         audience.workers.len(),
         audience.controls.len()
     );
-    println!("            all receive after {:.1} s; an hour is 7.5 s from here on\n", after.as_secs_f64());
+    println!("            all are receiving video after {:.1} s\n  clock     one simulated hour takes 7.5 s\n", after.as_secs_f64());
 }
 
 pub(super) fn decided(look: &Look, decision: &DecisionView) {
     let what = match decision.outcome {
-        OutcomeView::Grow { launch: 0, cancel } => format!("{cancel} drain(s) cancelled"),
-        OutcomeView::Grow { launch, .. } => format!("+{launch}"),
+        OutcomeView::Grow { launch: 0, cancel: 1 } => "cancel 1 drain".to_owned(),
+        OutcomeView::Grow { launch: 0, cancel } => format!("cancel {cancel} drains"),
+        OutcomeView::Grow { launch, .. } => format!("launch {launch}"),
         OutcomeView::Shrink { .. } => {
             let victims: Vec<&str> = decision.victims.iter().map(|victim| victim.node.as_str()).collect();
-            format!("-{}", victims.join(", "))
+            format!("drain {}", victims.join(", "))
         }
         OutcomeView::Nothing => return,
     };
     let (hour, minute) = (look.hour as u32, (look.hour.fract() * 60.0) as u32);
     let why = decision.reasons.first().map_or("", String::as_str);
-    println!("  {hour:02}:{minute:02}  {:>3} readers  {} nodes  {what:<12} {why}", look.readers, look.serving);
+    println!("  {hour:02}:{minute:02}  {:>3} readers  {} nodes  {what:<16} {why}", look.readers, look.serving);
 }
 
 pub(super) fn kept(nodes: &[&str]) {
     if !nodes.is_empty() {
-        println!("  21:00  {} protected until a node with AI workers has been chosen to go", nodes.join(", "));
+        println!("  21:00  protecting {} from scale-in, so that the next drain has to move AI workers", nodes.join(", "));
     }
 }
 
 pub(super) fn day_ends(day: &Day) {
     let saved = 100.0 * (1.0 - day.node_minutes / day.fixed_node_minutes);
     println!(
-        "\n{:.1} node-minutes; fixed provisioning for the same peak ({} nodes) takes {:.1}: {saved:.0} % saved.",
+        "\nThe day used {:.1} node-minutes. A fixed cluster of {} nodes would use {:.1}, so autoscaling \
+         saved {saved:.0} %.",
         day.node_minutes, day.peak, day.fixed_node_minutes
     );
     println!(
-        "{} nodes launched, {} drained; {} workers changed nodes {} times.",
+        "Nodes launched: {}. Nodes drained: {}. Moves between nodes by the {} AI workers: {}.",
         day.launched,
         day.drained,
         day.results.workers.len(),
@@ -178,7 +183,8 @@ pub(super) fn day_ends(day: &Day) {
 }
 
 pub(super) fn addresses(lab: &Lab) {
-    println!("\nThe fleet is up until Ctrl-C; each agent's address is a status page for a browser:");
+    println!("\nThe fleet keeps running until you press Ctrl-C. Open a node's HTTP address in a browser to see its \
+     status page.");
     println!("  publish    rtsp://{}/NAME", lab.balancer.ingest);
     println!("  read       rtsp://{}/cam1", lab.balancer.live);
     for node in &lab.nodes {
@@ -191,7 +197,7 @@ pub(super) fn addresses(lab: &Lab) {
     println!("  cluster    {}", crate::lab::CLUSTER);
     println!("  files      {}", lab.folder().display());
     if let Some(node) = lab.nodes.first() {
-        println!("\nFor target/debug/mtxfleet status, streams, drain, undrain:");
+        println!("\nTo use target/debug/mtxfleet (status, streams, drain, undrain), run this in another terminal:");
         println!("  export MTXFLEET_AGENT={} MTXFLEET_TOKEN={}", node.agent.url(), lab.token);
     }
 }

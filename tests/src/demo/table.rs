@@ -1,4 +1,4 @@
-//! What the drain did to every frame, as a table.
+//! Prints the demo's table of frames sent, received and lost for each reader.
 
 use crate::lab::Lab;
 use crate::lab::audience::{ReaderResult, Results};
@@ -9,8 +9,8 @@ pub(super) fn print(lab: &Lab, results: &Results) {
         camera.map_or("", |camera| camera.kind.words())
     };
     println!(
-        "\n{:<34} {:>6} {:>8} {:>5} {:>5} {:>8} {:>10} {:>9}",
-        "", "sent", "received", "lost", "twice", "disorder", "max pause", "max delay"
+        "\n{:<34} {:>6} {:>8} {:>5} {:>10} {:>9} {:>10} {:>9}",
+        "", "sent", "received", "lost", "duplicated", "reordered", "max pause", "max delay"
     );
     let part = |title: &str, rows: &[ReaderResult], stayed: &str| {
         println!("{title}");
@@ -19,12 +19,12 @@ pub(super) fn print(lab: &Lab, results: &Results) {
             let who = format!("  {:<15} {:<16}", row.worker, kind(&row.stream));
             let cut = match (row.times_cut_off, row.undecodable) {
                 (Some(0), _) => format!("   {stayed}"),
-                (Some(times), Some(frames)) => format!("   cut off {times}x; {frames} more not decodable"),
+                (Some(times), Some(frames)) => format!("   disconnects: {times}, undecodable frames: {frames}"),
                 _ => String::new(),
             };
-            let foreign = if frames.foreign > 0 { format!("   {} damaged", frames.foreign) } else { String::new() };
+            let foreign = if frames.foreign > 0 { format!("   corrupted frames: {}", frames.foreign) } else { String::new() };
             println!(
-                "{who:<34} {:>6} {:>8} {:>5} {:>5} {:>8} {:>7} ms {:>6} ms{cut}{foreign}",
+                "{who:<34} {:>6} {:>8} {:>5} {:>10} {:>9} {:>7} ms {:>6} ms{cut}{foreign}",
                 frames.sent,
                 frames.received,
                 frames.lost,
@@ -35,14 +35,15 @@ pub(super) fn print(lab: &Lab, results: &Results) {
             );
         }
     };
-    part("AI workers, with mtxfleet's client", &results.workers, "");
-    part("Plain RTSP viewers through `mtxfleet balancer`", &results.held, "on one connection");
-    part("The same viewers connected to a node, who reconnect at once", &results.control, "not on a drained node");
+    part("AI workers using the mtxfleet client library", &results.workers, "");
+    part("RTSP viewers through `mtxfleet balancer`", &results.held, "never disconnected");
+    part("For comparison: RTSP viewers through HAProxy, reconnecting immediately", &results.control, "not on a drained node");
     let of_all = results.workers.iter().chain(&results.control);
     let camera = of_all.clone().map(|row| row.frames.camera_pause_ms).max().unwrap_or_default();
     let interval = of_all.map(|row| row.frames.frame_interval_ms).max().unwrap_or_default();
-    println!("\nThe cameras send a frame every {interval} ms; the longest pause of any of them was {camera} ms.");
-    println!("Max delay: how much later than usual a frame came, against the same frame at the ingestion node.");
-    println!("Not decodable: frames that come after a reconnection and before the next keyframe.");
-    println!("Frames are compared by content with what a plain reader recorded at the ingestion node.");
+    println!("\nMax pause is the longest wait for a frame. The cameras send one every {interval} ms, and paused for \
+     up to {camera} ms.");
+    println!("Max delay is the largest extra latency of any frame between the ingestion node and the reader.");
+    println!("Undecodable frames arrived after a reconnect but before the next keyframe. They are not counted as lost.");
+    println!("Frames are compared by content with a reference recording made at the ingestion node.");
 }

@@ -1,4 +1,4 @@
-//! What the demo comes to.
+//! Decides whether the demo passed, and formats its closing summary.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use super::day::Day;
 use crate::lab::audience::{ReaderResult, Results};
 
-/// Whether the workers lost nothing, and whether that means anything.
+/// The result of the demo: whether any frames were lost, and whether the drains affected any readers at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// Workers that did not get every frame once, in order.
+    /// A description of each worker or balancer viewer that did not receive every frame once and in order.
     imperfect: Vec<String>,
     workers: usize,
     viewers: usize,
@@ -20,7 +20,7 @@ pub struct Verdict {
     day: Option<DayVerdict>,
 }
 
-/// What is said of the day.
+/// The result of the simulated day.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct DayVerdict {
     holds: bool,
@@ -45,7 +45,7 @@ impl Verdict {
         }
     }
 
-    /// The same with the day after it.
+    /// Adds the result of the simulated day.
     pub(super) fn with(self, day: &Day, took: Duration) -> Self {
         let rows = &day.results.workers;
         let verdict = DayVerdict {
@@ -60,7 +60,8 @@ impl Verdict {
         Self { imperfect, day: Some(verdict), took, ..self }
     }
 
-    /// No worker lost, repeated or disordered a frame, and the control shows that there was something to lose.
+    /// Returns whether the demo passed. Workers and balancer viewers must receive every frame once and in order, and
+    /// the HAProxy viewers must lose some, which proves that the drain affected readers.
     #[must_use]
     pub fn holds(&self) -> bool {
         let day = self.day.as_ref().is_none_or(|day| day.holds);
@@ -74,7 +75,7 @@ impl fmt::Display for Verdict {
         if !self.imperfect.is_empty() {
             writeln!(
                 f,
-                "FAILED: {} of {} readers did not get every frame once and in order",
+                "FAILED: {} of {} readers did not receive every frame exactly once and in order",
                 self.imperfect.len(),
                 self.workers + self.viewers + self.day.as_ref().map_or(0, |day| day.workers)
             )?;
@@ -83,41 +84,43 @@ impl fmt::Display for Verdict {
             }
         }
         if self.lost_by_control == 0 {
-            writeln!(f, "PROVES NOTHING: the plain readers lost no frame either, so the drain met nobody")?;
+            writeln!(f, "INCONCLUSIVE: the HAProxy viewers lost no frames either, so the drain may not have affected \
+             any reader")?;
         }
         if self.holds() {
             let drains = if self.drains == 1 { "the drain".to_owned() } else { format!("{} drains", self.drains) };
             writeln!(
                 f,
-                "OK: {} workers and {} viewers got all of {} frames over {drains}, each once and in order; \
-                 viewers connected to a node lost {}.",
+                "OK: {} AI workers and {} viewers behind mtxfleet balancer received all {} frames during \
+                 {drains}, each exactly once and in order.\n    For comparison, the viewers behind HAProxy \
+                 lost {} frames.",
                 self.workers, self.viewers, self.frames, self.lost_by_control
             )?;
         }
         if let Some(day) = &self.day {
             if !day.grew_and_shrank {
-                writeln!(f, "FAILED: the cluster did not grow and shrink with its load")?;
+                writeln!(f, "FAILED: the cluster did not scale out and back in with its load")?;
             }
             if day.handovers == 0 {
-                writeln!(f, "PROVES NOTHING: no drain of the day met a worker")?;
+                writeln!(f, "INCONCLUSIVE: no drain during the simulated day moved a worker")?;
             }
             if day.holds {
                 writeln!(
                     f,
-                    "OK: the cluster followed a tenfold day; {} workers attached all along moved {} times. \
-                     Frames sent to them: {}; lost by workers: {}.",
+                    "OK: the cluster scaled with a tenfold change in viewers, and {} AI workers moved \
+                     between nodes {} times.\n    Of the {} frames sent to them, they lost {}.",
                     day.workers, day.handovers, day.frames, day.lost
                 )?;
             }
         }
-        write!(f, "Took {:.0} s.", self.took.as_secs_f64())
+        write!(f, "Finished in {:.0} s.", self.took.as_secs_f64())
     }
 }
 
 fn describe(row: &ReaderResult) -> String {
     let f = &row.frames;
     format!(
-        "{}: {} lost, {} twice, {} out of order, {} damaged",
+        "{}: {} lost, {} duplicated, {} out of order, {} corrupted",
         row.worker, f.lost, f.duplicated, f.out_of_order, f.foreign
     )
 }

@@ -1,4 +1,5 @@
-//! What a worker saw, held against what its camera sent. Pure.
+//! Checks the frame counters that a worker received for loss, duplication and reordering, and measures pauses. This
+//! module does no I/O.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::AddAssign as _;
@@ -6,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use crate::compare::Arrival;
 
-/// Frames as they were handed to an application.
+/// The frames that the worker library delivered to the application.
 #[derive(Debug, Default)]
 pub struct Seen {
-    /// Counters of pictures, `None` for a damaged one, and when they came.
+    /// The counter and arrival time of each video frame. The counter is `None` if the frame was corrupted.
     pub pictures: Vec<(Option<u64>, Instant)>,
-    /// Counters of what other tracks brought.
+    /// The counters received on the other tracks, by track index.
     pub others: BTreeMap<usize, Vec<Option<u64>>>,
-    /// Discontinuities that were told.
+    /// The number of discontinuities that the library reported.
     pub gaps: u64,
 }
 
@@ -25,7 +26,7 @@ pub struct Tally {
     pub duplicated: u64,
     pub out_of_order: u64,
     pub damaged: u64,
-    /// Discontinuities told.
+    /// The number of discontinuities that the library reported.
     pub gaps: u64,
     pub handovers: u64,
     pub unproven: u64,
@@ -44,7 +45,7 @@ impl Tally {
         self.unproven.add_assign(unproven);
     }
 
-    /// Every frame once, in order, whole, and nothing told that is not so.
+    /// Returns whether every frame arrived once, in order and intact, with no reported gaps or unproven handovers.
     #[must_use]
     pub const fn is_perfect(&self) -> bool {
         self.lost == 0
@@ -61,13 +62,13 @@ impl Tally {
 #[derive(Debug, Clone, Copy)]
 pub struct Move {
     pub ordered: Instant,
-    /// Its report has come.
+    /// When the worker's report of the move arrived.
     pub ended: Instant,
-    /// How far the new leg lies behind the old one; zero when it is ahead.
+    /// How far the new leg lags behind the old one, or zero if it is ahead.
     pub skew: Duration,
-    /// The longest time between two pictures at the worker, less the time that the camera took between the same two.
+    /// The longest gap between two frames at the worker, minus the gap between the same frames at the camera.
     pub pause: Duration,
-    /// What the worker library says the pause was.
+    /// The pause that the worker library reported.
     pub reported: Duration,
 }
 
@@ -81,7 +82,7 @@ impl Seen {
         tally
     }
 
-    /// Of a move, against when the camera `sent` each picture.
+    /// Returns the extra pause that a move caused. `sent` holds the time at which the camera sent each frame.
     #[must_use]
     pub fn pause(&self, moved: &Move, sent: &[Arrival]) -> Duration {
         let sent_at = |counter: Option<u64>| sent.get(usize::try_from(counter?).ok()?).map(|picture| picture.at);
@@ -95,7 +96,7 @@ impl Seen {
     }
 }
 
-/// Counters that should go up by one each time, from wherever they begin.
+/// Checks a sequence of counters that should increase by one each time, from any starting value.
 fn held_against_counting(counters: &[Option<u64>]) -> Tally {
     let mut tally = Tally { frames: counters.len() as u64, ..Tally::default() };
     let mut came = HashSet::new();

@@ -1,4 +1,4 @@
-//! Addresses and ports that nobody else uses.
+//! Allocates loopback addresses and ports that no other test process uses.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::ops::Range;
@@ -7,21 +7,20 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
-/// Below the ports that Linux gives to outgoing connections and to bind(0): 32768 and up.
+/// These ports are below Linux's ephemeral range, which starts at 32768.
 const PORTS: Range<u16> = 20_000..32_000;
 
-/// For those that several addresses are to have alike.
+/// Ports for services that need the same port number on several addresses.
 const COMMON_PORTS: Range<u16> = PORTS.end..32_768;
 
-/// The next port on each address of this process.
+/// The next port to allocate on each of this process's addresses.
 static NEXT_PORTS: [AtomicU16; 4] = [const { AtomicU16::new(PORTS.start) }; 4];
 
-/// A loopback address of this process's own, and the ports given out on it.
+/// A loopback address that only this process uses, and its port allocator.
 ///
-/// All of 127.0.0.0/8 is this machine. On an address that only this process uses, ports can simply be counted; what may
-/// still be there is a server on *every* address, so each port is tried first. It is tried by connecting, not by
-/// binding: a bound socket is inherited by a child that another thread forks just then, and stays taken for as long
-/// as that child needs to exec.
+/// All of 127.0.0.0/8 is local, so each process gets its own addresses and allocates ports in sequence. Another server
+/// may listen on the wildcard address, so each port is probed first. The probe connects instead of binding, because a
+/// child forked by another thread at that moment would inherit the bound socket and hold the port until it calls exec.
 #[derive(Debug)]
 pub struct Loopback {
     ip: Ipv4Addr,
@@ -29,7 +28,7 @@ pub struct Loopback {
 }
 
 impl Loopback {
-    /// The next address of this process: the first again after the fourth, and none of its ports a second time.
+    /// Returns the next of this process's four addresses, in rotation. No port is allocated twice on the same address.
     #[must_use]
     pub fn next() -> Self {
         static COUNTER: AtomicU32 = AtomicU32::new(0);
@@ -42,15 +41,15 @@ impl Loopback {
         self.ip
     }
 
-    /// A port that nobody listens on, not given before.
+    /// Allocates an unused port.
     ///
     /// # Errors
-    /// When all were given.
+    /// Fails if all ports have been allocated.
     pub fn port(&mut self) -> Result<SocketAddr> {
         loop {
             let port = self.next_port.fetch_add(1, Ordering::Relaxed);
             if !PORTS.contains(&port) {
-                bail!("no port of {PORTS:?} is left on {}", self.ip)
+                bail!("all ports in {PORTS:?} have been allocated on {}", self.ip)
             }
             let address = SocketAddr::from((self.ip, port));
             if TcpStream::connect_timeout(&address, Duration::from_millis(100)).is_err() {
@@ -60,18 +59,18 @@ impl Loopback {
     }
 }
 
-/// A port that nobody listens on at any address of this process, not given before.
+/// Allocates a port that is unused on all of this process's addresses.
 ///
 /// # Errors
-/// When all were given.
+/// Fails if all such ports have been allocated.
 pub fn common_port() -> Result<u16> {
     static NEXT: AtomicU16 = AtomicU16::new(COMMON_PORTS.start);
     loop {
         let port = NEXT.fetch_add(1, Ordering::Relaxed);
         if !COMMON_PORTS.contains(&port) {
-            bail!("no port of {COMMON_PORTS:?} is left");
+            bail!("all ports in {COMMON_PORTS:?} have been allocated");
         }
-        // These addresses are this process's own, so it could only be somebody who listens at every address.
+        // Only a wildcard listener can hold a port on this process's addresses, so probing one address is enough.
         let any = SocketAddr::from((address(std::process::id(), 0), port));
         if TcpStream::connect_timeout(&any, Duration::from_millis(100)).is_err() {
             return Ok(port);
@@ -79,10 +78,10 @@ pub fn common_port() -> Result<u16> {
     }
 }
 
-/// 22 bits of pid (the most that Linux has) and 2 of a counter, in the 24 that 127.0.0.0/8 leaves.
+/// Builds the 24 host bits of a 127.0.0.0/8 address from 22 bits of PID (the Linux maximum) and 2 bits of counter.
 fn address(pid: u32, counter: u32) -> Ipv4Addr {
     let host = ((pid & 0x3f_ffff) << 2) | (counter & 3);
-    // 127.0.0.1 belongs to everybody, and 127.255.255.255 is for broadcasts.
+    // Avoid 127.0.0.1, which other programs use, and the broadcast address 127.255.255.255.
     let host = if host == 0xff_ffff || host < 4 { 4 } else { host };
     Ipv4Addr::from(0x7f00_0000 | host)
 }
@@ -110,7 +109,7 @@ mod tests {
     fn a_port_is_given_once_and_can_be_bound() {
         let mut loopback = Loopback::next();
         let _everywhere = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORTS.start + 1));
-        let mut again = std::iter::repeat_with(Loopback::next).find(|next| next.ip() == loopback.ip()).expect("soon");
+        let mut again = std::iter::repeat_with(Loopback::next).find(|next| next.ip() == loopback.ip()).expect("in time");
         let ports: Vec<SocketAddr> =
             (0..10).flat_map(|_| [loopback.port(), again.port()]).map(|port| port.expect("a free port")).collect();
         assert_eq!(ports.iter().collect::<HashSet<_>>().len(), 20);

@@ -1,4 +1,4 @@
-//! The agent beside each server, and its HTTP API.
+//! A handle to an agent process in the test cluster, and a client for the agent's HTTP API.
 
 use std::net::SocketAddr;
 use std::sync::OnceLock;
@@ -15,13 +15,13 @@ use serde::de::DeserializeOwned;
 use super::process::Process;
 use super::wait::{PATIENCE, wait_for};
 
-/// No answer of an agent takes longer than this, unless it hangs.
+/// An agent that takes longer than this to respond is considered hung.
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 
-/// For three looks of an agent.
+/// Long enough for an agent to see a camera in three consecutive polls.
 const KNOWN_AFTER: Duration = Duration::from_secs(20);
 
-/// One agent that this lab started itself.
+/// An agent that the test cluster started directly, rather than through a cloud driver.
 #[derive(Debug)]
 pub struct Agent {
     pub process: Process,
@@ -36,34 +36,34 @@ impl std::ops::Deref for Agent {
     }
 }
 
-/// The HTTP API of one agent.
+/// A client for the HTTP API of one agent.
 #[derive(Debug, Clone)]
 pub struct Api {
     pub node: NodeId,
-    /// `http://host:port`.
+    /// The base URL, `http://host:port`.
     pub url: String,
     pub(super) token: String,
 }
 
 impl Api {
-    /// `http://host:port`.
+    /// Returns the base URL, `http://host:port`.
     #[must_use]
     pub fn url(&self) -> String {
         self.url.clone()
     }
 
-    /// `GET /v1/orchestrators`: who leads each role, with plan and last decisions.
+    /// Calls `GET /v1/orchestrators`, which returns each role's orchestrator with its plan and recent decisions.
     ///
     /// # Errors
-    /// As [`Self::fleet`].
+    /// See [`Self::fleet`].
     pub async fn orchestrators(&self) -> Result<Vec<OrchestratorView>> {
         self.get("/v1/orchestrators").await?.context("no orchestrators")
     }
 
-    /// `POST` or `DELETE /v1/protect`: no plan drains a protected node.
+    /// Calls `POST` or `DELETE /v1/protect`. The orchestrator never drains a protected node.
     ///
     /// # Errors
-    /// When it does not answer, or refuses.
+    /// Fails if the agent does not respond or rejects the request.
     pub async fn protect(&self, protected: bool) -> Result<()> {
         let method = if protected { Method::POST } else { Method::DELETE };
         let request = client().request(method, self.url() + "/v1/protect").bearer_auth(&self.token);
@@ -71,73 +71,74 @@ impl Api {
         Ok(())
     }
 
-    /// The bearer token of its API.
+    /// Returns the bearer token for the API.
     #[must_use]
     pub fn token(&self) -> &str {
         &self.token
     }
 
-    /// `GET /v1/fleet`: all nodes as this one sees them.
+    /// Calls `GET /v1/fleet`, which returns all nodes as this agent sees them.
     ///
     /// # Errors
-    /// When it does not answer, or oddly.
+    /// Fails if the agent does not respond or the response is invalid.
     pub async fn fleet(&self) -> Result<FleetView> {
         self.get("/v1/fleet").await?.context("no fleet")
     }
 
-    /// `GET /v1/health`: the verdict on the fleet.
+    /// Calls `GET /v1/health`, which returns the fleet's health summary.
     ///
     /// # Errors
-    /// As [`Self::fleet`].
+    /// See [`Self::fleet`].
     pub async fn health(&self) -> Result<HealthView> {
-        self.get("/v1/health").await?.context("no verdict")
+        self.get("/v1/health").await?.context("no health summary")
     }
 
-    /// `GET /v1/node`: itself.
+    /// Calls `GET /v1/node`, which describes this agent's own node.
     ///
     /// # Errors
-    /// As [`Self::fleet`].
+    /// See [`Self::fleet`].
     pub async fn member(&self) -> Result<MemberView> {
         self.get("/v1/node").await?.context("no node")
     }
 
-    /// `GET /v1/streams`.
+    /// Calls `GET /v1/streams`.
     ///
     /// # Errors
-    /// As [`Self::fleet`].
+    /// See [`Self::fleet`].
     pub async fn streams(&self) -> Result<Vec<StreamView>> {
         self.get("/v1/streams").await?.context("no streams")
     }
 
-    /// `GET /v1/orchestrators`, of one role.
+    /// Calls `GET /v1/orchestrators` and returns the entry for one role.
     ///
     /// # Errors
-    /// As [`Self::fleet`].
+    /// See [`Self::fleet`].
     pub async fn orchestrator(&self, role: Role) -> Result<OrchestratorView> {
         let views: Vec<OrchestratorView> = self.get("/v1/orchestrators").await?.context("no orchestrators")?;
         views.into_iter().find(|view| view.role == role).with_context(|| format!("no orchestrator of {role}"))
     }
 
-    /// `GET /v1/decisions` of one role: those that it made, or heard of.
+    /// Calls `GET /v1/decisions` for one role. The result includes decisions that the agent received from other nodes.
     ///
     /// # Errors
-    /// As [`Self::fleet`].
+    /// See [`Self::fleet`].
     pub async fn decisions(&self, role: Role) -> Result<Vec<DecisionView>> {
         self.get(&format!("/v1/decisions?role={role}")).await?.context("no decisions")
     }
 
-    /// `GET /v1/availability`: what it saw, as reckoned in the last minute.
+    /// Calls `GET /v1/availability`. The agent computed the result within the last minute.
     ///
     /// # Errors
-    /// As [`Self::fleet`].
+    /// See [`Self::fleet`].
     pub async fn availability(&self) -> Result<AvailabilityView> {
         self.get("/v1/availability").await?.context("no availability")
     }
 
-    /// Until it would miss this camera. One that was there for some seconds only was tried.
+    /// Waits until the agent would report this camera as missing if it disconnected. The agent treats a camera that was
+    /// connected for only a few seconds as a trial and forgets it.
     ///
     /// # Errors
-    /// When it does not see the camera in time.
+    /// Fails if the agent does not see the camera in time.
     pub async fn wait_known(&self, camera: &str) -> Result<()> {
         wait_for("the camera to be known", PATIENCE, async || {
             let lines = self.availability().await?.lines;
@@ -150,10 +151,10 @@ impl Api {
         .await
     }
 
-    /// `POST /v1/pause`.
+    /// Calls `POST /v1/pause`.
     ///
     /// # Errors
-    /// When it does not answer, or oddly.
+    /// Fails if the agent does not respond or rejects the request.
     pub async fn pause(&self, role: Role, why: &str) -> Result<()> {
         let path = "/v1/pause";
         let order = ControlOrder { role, why: why.to_owned() };
@@ -162,26 +163,26 @@ impl Api {
         Ok(())
     }
 
-    /// `GET /v1/drain`: the drain under way, or the last one; `None` when there was none.
+    /// Calls `GET /v1/drain`. Returns the current or most recent drain, or `None` if there has been none.
     ///
     /// # Errors
-    /// As [`Self::fleet`].
+    /// See [`Self::fleet`].
     pub async fn drain_view(&self) -> Result<Option<DrainView>> {
         self.get("/v1/drain").await
     }
 
-    /// `POST /v1/drain`. The inner error is a refusal.
+    /// Calls `POST /v1/drain`. The inner error means that the agent refused to drain.
     ///
     /// # Errors
-    /// When it does not answer, or oddly.
+    /// Fails if the agent does not respond or the response is invalid.
     pub async fn drain(&self, order: &DrainOrder) -> Result<Result<DrainView, DrainRefusal>> {
         self.change(Method::POST, Some(order)).await
     }
 
-    /// `DELETE /v1/drain`: cancels the drain, or brings the drained node back.
+    /// Calls `DELETE /v1/drain`, which cancels a drain or returns a drained node to service.
     ///
     /// # Errors
-    /// When it does not answer, or oddly.
+    /// Fails if the agent does not respond or the response is invalid.
     pub async fn undrain(&self) -> Result<Result<DrainView, DrainRefusal>> {
         self.change(Method::DELETE, None).await
     }
@@ -217,14 +218,14 @@ impl Api {
     }
 }
 
-/// One client for all: a connection to each agent is kept open.
+/// Returns the shared HTTP client, which keeps a connection to each agent open.
 ///
 /// # Panics
-/// When there is no TLS provider.
+/// Panics if no TLS provider is available.
 pub fn client() -> &'static reqwest::Client {
     static CLIENT: OnceLock<reqwest::Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
-        // An error means that there is a provider already.
+        // An error only means that a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         reqwest::Client::builder()
             .timeout(ANSWER_WITHIN)

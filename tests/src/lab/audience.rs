@@ -1,4 +1,5 @@
-//! Everybody who reads from a lab, and what became of every frame on its way to each of them.
+//! Runs workers and plain RTSP readers against a test cluster, and compares the frames that each received with what the
+//! cameras sent.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,65 +14,65 @@ use super::wait::{PATIENCE, wait_for};
 use super::worker::Worker;
 use crate::compare::{self, Arrival, Comparison};
 
-/// How many read each camera.
+/// The number of readers of each kind per camera.
 #[derive(Debug, Clone, Copy)]
 pub struct PerCamera {
     pub workers: usize,
-    /// Plain readers that connect again at once, compared as the workers are.
+    /// Plain readers that reconnect immediately. Their frames are compared in the same way as the workers'.
     pub controls: usize,
-    /// Plain readers that nobody looks at.
+    /// Plain readers that only add load. Their frames are not checked.
     pub viewers: usize,
 }
 
-/// Readers at work.
+/// All running readers of a test cluster.
 #[derive(Debug)]
 pub struct Audience {
-    /// What each camera sends, by stream.
+    /// The reference recording of each camera, by stream name.
     truth: Vec<(String, ReconnectingReader)>,
     pub workers: Vec<Worker>,
     pub controls: Vec<(String, ReconnectingReader)>,
-    /// The same as those, through `mtxfleet balancer`.
+    /// Plain readers that connect through `mtxfleet balancer`.
     pub held: Vec<(String, ReconnectingReader)>,
     viewers: Vec<ReconnectingReader>,
 }
 
-/// What one reader got; a row of the demo's table.
+/// The results of one reader, shown as one row in the demo's table.
 #[derive(Debug, Clone, Serialize)]
 pub struct ReaderResult {
     pub worker: String,
     pub stream: String,
     #[serde(flatten)]
     pub frames: Comparison,
-    /// Times that the connection was lost: for a plain reader only.
+    /// How often the connection was lost. Only plain readers have this value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub times_cut_off: Option<usize>,
-    /// Frames that came between a reconnection and the next keyframe, which no decoder can show: for a plain reader
-    /// only. They are not counted as lost.
+    /// Frames that arrived between a reconnect and the next keyframe, which a decoder cannot use. They are not counted
+    /// as lost. Only plain readers have this value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undecodable: Option<u64>,
-    /// What the worker's library counted; the figures above do not use it.
+    /// The worker library's own counters. The comparison in `frames` does not use them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub counters: Option<StitchCounters>,
-    /// Gaps that the library admitted to.
+    /// The gaps that the worker library reported.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub discontinuities: Vec<String>,
 }
 
-/// What all readers of an [`Audience`] got.
+/// The results of all readers of an [`Audience`].
 #[derive(Debug, Clone, Serialize)]
 pub struct Results {
     pub workers: Vec<ReaderResult>,
     pub control: Vec<ReaderResult>,
-    /// Plain readers through `mtxfleet balancer`.
+    /// Plain readers that connected through `mtxfleet balancer`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub held: Vec<ReaderResult>,
 }
 
 impl Audience {
-    /// Opens all readers of all cameras of the lab, and waits until every one receives.
+    /// Starts the readers of every camera and waits until all of them receive frames.
     ///
     /// # Errors
-    /// When a reader gets nothing.
+    /// Fails if a reader receives nothing.
     pub async fn gather(lab: &Lab, each: PerCamera) -> Result<Self> {
         let published = lab.cameras.iter().map(|camera| camera.name.clone());
         let streams: Vec<String> = published.chain(lab.pulled.iter().map(|camera| camera.name.clone())).collect();
@@ -113,10 +114,10 @@ impl Audience {
         Ok(audience)
     }
 
-    /// One more plain reader of each camera, at this address of `mtxfleet balancer`.
+    /// Adds one plain reader per camera that connects through `mtxfleet balancer` at this address.
     ///
     /// # Errors
-    /// When one gets nothing.
+    /// Fails if a reader receives nothing.
     pub async fn watch_through(&mut self, balancer: SocketAddr) -> Result<()> {
         let watch = |(stream, _): &(String, _)| {
             (stream.clone(), ReconnectingReader::start(&format!("rtsp://{balancer}/{stream}")))
@@ -128,10 +129,10 @@ impl Audience {
         Ok(())
     }
 
-    /// Waits until every worker has got this many more frames than it has now: the fleet is at rest again.
+    /// Waits until every worker has received this many more frames, which shows that the fleet has settled.
     ///
     /// # Errors
-    /// When one does not get them in time.
+    /// Fails if a worker does not receive them in time.
     pub async fn wait_for_more(&self, frames: usize, bound: Duration) -> Result<()> {
         let wanted: Vec<usize> = self.workers.iter().map(|worker| worker.frames() + frames).collect();
         for (worker, wanted) in self.workers.iter().zip(wanted) {
@@ -144,10 +145,10 @@ impl Audience {
         Ok(())
     }
 
-    /// Stops all readers and compares what each got with what its camera sent.
+    /// Stops all readers and compares the frames that each received with what its camera sent.
     ///
     /// # Errors
-    /// When a comparison is impossible, or the ground truth itself has a gap.
+    /// Fails if a comparison is impossible or the reference recording has a gap.
     pub async fn finish(self) -> Result<Results> {
         let stopped = futures::future::join_all(self.workers.into_iter().map(|worker| async {
             let name = (worker.id.clone(), worker.stream.clone());
@@ -164,7 +165,8 @@ impl Audience {
             let recording = reader.stop_when_level(of_workers.chain(of_controls)).await;
             ensure!(
                 recording.ends.is_empty(),
-                "the recording of {stream} at the ingestion node was cut off ({:?}): nothing can be said",
+                "cannot compare frames: the reference recording of {stream} at the ingestion node was \
+                 disconnected ({:?})",
                 recording.ends
             );
             truth.push((stream, recording.arrivals));
@@ -177,7 +179,7 @@ impl Audience {
         let mut results = Results { workers: Vec::new(), control: Vec::new(), held: Vec::new() };
         for ((id, stream), recording) in stopped {
             let frames = compare::compare(of(&stream)?, &recording.arrivals, recording.ended)
-                .with_context(|| format!("{id} on {stream}; the library said: {:?}", recording.failed))?;
+                .with_context(|| format!("{id} on {stream}; the worker library reported: {:?}", recording.failed))?;
             results.workers.push(ReaderResult {
                 worker: id,
                 stream,
@@ -211,19 +213,21 @@ impl Audience {
 }
 
 impl Results {
-    /// Workers, and the balancer's viewers, that did not get every frame once and in order, or were cut off.
+    /// Returns the workers and balancer viewers that were disconnected or did not receive every frame once and in
+    /// order.
     pub fn imperfect(&self) -> impl Iterator<Item = &ReaderResult> {
         self.workers.iter().chain(&self.held).filter(|row| !row.frames.is_perfect() || row.times_cut_off > Some(0))
     }
 
-    /// Frames that the plain readers could not show: those lost, and those that came before the next keyframe (one that is
-    /// back at once may have lost none). None means that the drain met nobody, and so proves nothing.
+    /// Returns the number of frames that the control readers lost or could not decode. A reader that reconnects quickly
+    /// may lose none but must still wait for a keyframe. Zero means that the drain affected no reader, so the test
+    /// proves nothing.
     #[must_use]
     pub fn missed_by_control(&self) -> u64 {
         self.lost_by_control() + self.control.iter().filter_map(|row| row.undecodable).sum::<u64>()
     }
 
-    /// Frames that the plain readers lost.
+    /// Returns the number of frames that the control readers lost.
     #[must_use]
     pub fn lost_by_control(&self) -> u64 {
         self.control.iter().map(|reader| reader.frames.lost).sum()
@@ -232,7 +236,7 @@ impl Results {
 
 async fn wait_for_frames(who: &str, reader: &ReconnectingReader) -> Result<()> {
     wait_for(format!("frames at {who}"), PATIENCE, async || {
-        if reader.receives() { Ok(()) } else { Err(format!("none; cut off {} times", reader.times_cut_off())) }
+        if reader.receives() { Ok(()) } else { Err(format!("none; disconnected {} times", reader.times_cut_off())) }
     })
     .await
 }

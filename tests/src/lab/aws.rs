@@ -1,7 +1,8 @@
-//! Nodes of a lab that live on the model of AWS: launching an instance starts a media server and an agent with driver `aws`, and
-//! ending one kills both.
+//! Runs test cluster nodes on the AWS model. Launching an instance starts a media server and an agent with the `aws`
+//! driver, and terminating it kills both.
 //!
-//! Each lives in a slot, as those of the local cloud do, so that HAProxy knows them all beforehand.
+//! Each machine occupies a slot with fixed addresses, as in the local cloud, so that HAProxy can be configured in
+//! advance.
 
 mod machine;
 
@@ -29,27 +30,28 @@ use crate::aws_cloud::{Act, Cloud, Group, Pace, Server, template};
 use crate::server_binary::ServerBinary;
 use machine::Machine;
 
-/// Between two looks at what the cloud wants done.
+/// How often the model is polled for machine actions.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// How a lab's group at AWS is set: that of distribution nodes in the template for users, without any at first.
+/// Settings for the test cluster's Auto Scaling group. The default is the distribution group from the CloudFormation
+/// template, with no instances.
 #[derive(Debug, Clone)]
 pub struct AwsSettings {
     pub group: Group,
     pub pace: Pace,
-    /// Of what the cloud does at random: its faults, and its instances' names.
+    /// The seed for the model's random faults and instance IDs.
     pub seed: u64,
-    /// Those that its machines are in.
+    /// The target groups in which the instances are registered.
     pub target_groups: Vec<TargetGroup>,
-    /// Machines that can run at a time, those that end among them.
+    /// The maximum number of machines running at once, including those that are terminating.
     pub slots: usize,
-    /// More tables of the agents' configuration.
+    /// Extra TOML tables for the agents' configuration.
     pub tables: String,
 }
 
 impl Default for AwsSettings {
     fn default() -> Self {
-        let declared = template::group("DistributionNodes", CLUSTER).expect("the model knows all that it declares");
+        let declared = template::group("DistributionNodes", CLUSTER).expect("the model supports everything that the template declares");
         Self {
             group: Group { max: 4, ..declared },
             pace: Pace::quick(),
@@ -61,18 +63,18 @@ impl Default for AwsSettings {
     }
 }
 
-/// Where a machine can live.
+/// The addresses and configuration that one machine can occupy.
 #[derive(Debug, Clone)]
 struct Slot {
     name: String,
     at: Listeners,
     http: SocketAddr,
     agent_check: SocketAddr,
-    /// The agent's configuration, which says nothing of who it is.
+    /// The agent's configuration. It has no node ID, which the agent reads from the metadata service.
     config: String,
 }
 
-/// What all machines have in common.
+/// The programs and credentials that all machines share.
 #[derive(Debug)]
 struct Image {
     server: ServerBinary,
@@ -83,11 +85,11 @@ struct Image {
     logs: PathBuf,
 }
 
-/// How a machine ended.
+/// The final state of a machine that was terminated.
 #[derive(Debug, Clone)]
 pub struct LastWords {
     pub instance: String,
-    /// The drain that it ended with.
+    /// The record of the machine's last drain, if it finished one.
     pub drain: Option<DrainRecord>,
 }
 
@@ -95,11 +97,11 @@ pub struct LastWords {
 struct Machines {
     running: BTreeMap<String, Machine>,
     last_words: Vec<LastWords>,
-    /// New machines start their agent alone.
+    /// If set, new machines start only the agent and no media server.
     without_server: bool,
 }
 
-/// The cloud, and the machines that it has started.
+/// The AWS model and the machines that it has started.
 #[derive(Debug)]
 pub struct Aws {
     pub server: Arc<Server>,
@@ -144,7 +146,7 @@ impl Aws {
         Ok(Self { server, slots, image, machines, group, task })
     }
 
-    /// All slots, as HAProxy lists them.
+    /// Returns all slots as HAProxy backend servers.
     pub(super) fn balanced(&self) -> impl Iterator<Item = Balanced> {
         self.slots.iter().map(|slot| Balanced::new(&slot.name, slot.at.rtsp, slot.agent_check))
     }
@@ -153,16 +155,16 @@ impl Aws {
         lock(&self.machines)
     }
 
-    /// Its group as it is now, without a call.
+    /// Returns the current state of the group directly from the model, without an API call.
     #[must_use]
     pub fn group(&self) -> Group {
         self.server.cloud().groups[&self.group].clone()
     }
 
-    /// An operator's call, made again while the cloud fails it.
+    /// Makes an Auto Scaling call as an operator, and retries it while it fails.
     ///
     /// # Errors
-    /// When it is refused to the end.
+    /// Fails if the call is still rejected when the timeout expires.
     pub async fn order(&self, action: &str, fields: &[(&str, &str)]) -> Result<()> {
         let caller = Caller::auto_scaling(&self.server.url);
         wait_for(action, PATIENCE, async || -> Result<()> {
@@ -173,51 +175,52 @@ impl Aws {
         .await
     }
 
-    /// So many machines are desired.
+    /// Sets the group's desired capacity.
     ///
     /// # Errors
-    /// As [`Self::order`].
+    /// See [`Self::call`].
     pub async fn set_desired(&self, desired: usize) -> Result<()> {
         let fields = [("AutoScalingGroupName", self.group.as_str()), ("DesiredCapacity", &desired.to_string())];
         self.order("SetDesiredCapacity", &fields).await
     }
 
-    /// The group ends this one and launches another.
+    /// Asks the group to terminate this instance and launch a replacement.
     ///
     /// # Errors
-    /// As [`Self::order`].
+    /// See [`Self::call`].
     pub async fn replace(&self, instance: &str) -> Result<()> {
         let fields = [("InstanceId", instance), ("ShouldDecrementDesiredCapacity", "false")];
         self.order("TerminateInstanceInAutoScalingGroup", &fields).await
     }
 
     /// # Errors
-    /// When there is no such machine.
+    /// Fails if the instance has no running machine.
     pub fn api(&self, instance: &str) -> Result<Api> {
         let found = self.machines().running.get(instance).map(|machine| machine.api.clone());
-        found.with_context(|| format!("no machine runs for {instance}"))
+        found.with_context(|| format!("{instance} has no running machine"))
     }
 
-    /// Kills an agent; its service manager starts it again.
+    /// Kills an agent. The simulated service manager then restarts it.
     ///
     /// # Errors
-    /// When there is no such machine.
+    /// Fails if the instance has no running machine.
     pub fn kill_agent(&self, instance: &str) -> Result<()> {
         let mut machines = self.machines();
-        machines.running.get_mut(instance).with_context(|| format!("no machine runs for {instance}"))?.kill_agent();
+        machines.running.get_mut(instance).with_context(|| format!("{instance} has no running machine"))?.kill_agent();
         Ok(())
     }
 
-    /// The end of an agent's log.
+    /// Returns the last lines of an agent's log.
     #[must_use]
     pub fn log_of(&self, instance: &str) -> String {
         super::process::tail(&self.image.logs.join(format!("{instance}.log")))
     }
 
-    /// From now on media servers do not start with their machines, or do so and also where they were missing.
+    /// If `hold` is true, new machines start without a media server. If it is false, they start with one, and all
+    /// missing servers start now.
     ///
     /// # Errors
-    /// When one that was missing does not start.
+    /// Fails if a missing server does not start.
     pub fn hold_servers(&self, hold: bool) -> Result<()> {
         let mut machines = self.machines();
         machines.without_server = hold;
@@ -227,28 +230,28 @@ impl Aws {
         Ok(())
     }
 
-    /// How many machines run, whatever the group believes.
+    /// Returns the number of machines that are actually running, which may differ from the group's view.
     #[must_use]
     pub fn running(&self) -> usize {
         self.machines().running.len()
     }
 
-    /// A network load balancer in front of its machines.
+    /// Starts a Network Load Balancer in front of the machines.
     ///
     /// # Errors
-    /// When its group is in no target group, or there is no port.
+    /// Fails if the group has no target group or no port can be bound.
     pub async fn balancer(&self) -> Result<Balancer> {
         let group = self.group().target_groups.first().cloned().context("the group has no target group")?;
         Balancer::start(Arc::clone(&self.server), &group, Arc::new(Servers(Arc::clone(&self.machines)))).await
     }
 
-    /// What became of the machines that are gone.
+    /// Returns the final state of every machine that has been terminated.
     #[must_use]
     pub fn last_words(&self) -> Vec<LastWords> {
         self.machines().last_words.clone()
     }
 
-    /// Calls of this action about an instance that were carried out.
+    /// Counts the executed calls of this action that name the instance.
     #[must_use]
     pub fn done(&self, action: &str, instance: &str) -> usize {
         let cloud = self.server.cloud();
@@ -256,7 +259,7 @@ impl Aws {
     }
 }
 
-/// Where each machine's media server listens.
+/// Looks up the RTSP address of each machine's media server.
 struct Servers(Arc<Mutex<Machines>>);
 
 impl Addresses for Servers {
@@ -300,12 +303,12 @@ fn slot(number: usize, tables: &str, shared: &Shared, loopback: &mut Loopback) -
         web: false,
         disk: None,
     };
-    // Who it is, and where, its metadata says.
+    // The agent gets its node ID and address from the metadata service.
     let config = agent_config(&fields, shared).replace("id = \"{id}\"\n", "").replace("advertise = \"{ip}\"\n", "");
     Ok(Slot { name, at, http, agent_check, config: config + tables })
 }
 
-/// Does with machines what the cloud wants done, and starts agents again that ended.
+/// Performs the model's machine actions and restarts agents that have exited.
 async fn run(server: Arc<Server>, slots: Vec<Slot>, image: Arc<Image>, machines: Arc<Mutex<Machines>>) {
     loop {
         let acts = server.cloud().take_acts();
@@ -313,7 +316,7 @@ async fn run(server: Arc<Server>, slots: Vec<Slot>, image: Arc<Image>, machines:
             match act {
                 Act::Start { instance, .. } => {
                     if let Err(error) = boot(&server, &slots, &image, &machines, &instance).await {
-                        eprintln!("{instance} does not boot: {error:#}");
+                        eprintln!("cannot boot {instance}: {error:#}");
                         server.cloud().lose(&instance);
                     }
                 }
@@ -353,18 +356,18 @@ async fn boot(
 
 impl Lab {
     /// # Errors
-    /// When the lab was built without it.
+    /// Fails if the test cluster was built without AWS.
     pub fn aws(&self) -> Result<&Aws> {
-        self.aws.as_ref().context("this lab has no AWS; build it with Builder::aws")
+        self.aws.as_ref().context("this test cluster has no AWS model; build it with Builder::aws")
     }
 
-    /// Waits until so many machines of the group are in service, for the cloud, for the fleet and for HAProxy. Gives their ids.
+    /// Waits until the cloud, the fleet and HAProxy all see `count` instances in service, and returns their IDs.
     ///
     /// # Errors
-    /// When they are not in time.
+    /// Fails on timeout.
     pub async fn wait_aws_nodes(&self, count: usize, bound: Duration) -> Result<Vec<String>> {
         let aws = self.aws()?;
-        let what = format!("{count} machines of AWS in service");
+        let what = format!("{count} AWS instances to be in service");
         let waited = wait_for(what, bound, async || -> Result<Vec<String>> {
             let group = aws.group();
             let serving = group.instances.iter().filter(|it| it.lifecycle_state() == "InService");
@@ -387,14 +390,15 @@ impl Lab {
         });
         waited.await.with_context(|| {
             let logs = aws.group().instances.into_iter().map(|it| format!("{}:\n{}", it.id, aws.log_of(&it.id)));
-            format!("the agents' logs end:\n{}", logs.collect::<Vec<_>>().join("\n"))
+            format!("last lines of the agents' logs:\n{}", logs.collect::<Vec<_>>().join("\n"))
         })
     }
 
-    /// Machines with the number of workers' legs on each, the most first, once there are any: between two machines a leg is on none.
+    /// Returns each instance with its number of worker legs, busiest first. Waits until there is at least one leg,
+    /// because a moving worker may briefly be listed nowhere.
     ///
     /// # Errors
-    /// When nobody reads in [`PATIENCE`].
+    /// Fails if no worker appears within [`TIMEOUT`].
     pub async fn busiest_of_aws(&self) -> Result<Vec<(String, usize)>> {
         let aws = self.aws()?;
         wait_for("workers at a machine", PATIENCE, async || -> Result<_> {

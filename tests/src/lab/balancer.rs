@@ -1,4 +1,4 @@
-//! HAProxy in front of both clusters.
+//! Runs HAProxy in front of the ingestion and distribution nodes, and reads its statistics.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,48 +16,48 @@ use super::process::{Process, Recipe};
 use super::programs;
 use super::wait::{PATIENCE, wait_for};
 
-/// Name of the lab's balancer in what `agent-send` says.
+/// The name with which HAProxy identifies itself in `agent-send`.
 pub const NAME: &str = "lab";
 
-/// The backend of cameras, as mediamtx-config names it.
+/// The name that mediamtx-config gives the backend for cameras.
 pub const PUBLISHERS: &str = "ingestion";
 
-/// The backend of RTSP readers, as mediamtx-config names it.
+/// The name that mediamtx-config gives the backend for RTSP readers.
 pub const READERS: &str = "distribution_rtsp";
 
-/// The backend of HLS viewers, as mediamtx-config names it.
+/// The name that mediamtx-config gives the backend for HLS viewers.
 pub const HLS: &str = "distribution_hls";
 
-/// The backend of WebRTC viewers, as mediamtx-config names it.
+/// The name that mediamtx-config gives the backend for WebRTC viewers.
 pub const WHEP: &str = "distribution_whep";
 
-/// Where browsers connect, and to what.
+/// The frontends for browsers.
 #[derive(Debug, Clone)]
 pub struct Web {
     pub hls: Frontend,
     pub whep: Frontend,
 }
 
-/// The lab's HAProxy.
+/// The test cluster's HAProxy.
 #[derive(Debug)]
 pub struct Balancer {
     pub process: Process,
-    /// Where cameras publish: the stand-in for `ingest.example`.
+    /// The address to which cameras publish, like `ingest.example` in the documentation.
     pub ingest: SocketAddr,
-    /// The same by RTMP, in a lab that has it.
+    /// The address for RTMP publishers, if RTMP is enabled.
     pub ingest_rtmp: Option<SocketAddr>,
-    /// Where workers and RTSP viewers read: the stand-in for `live.example`.
+    /// The address from which workers and RTSP viewers read, like `live.example` in the documentation.
     pub live: SocketAddr,
-    /// Where browsers watch, in a lab that has them.
+    /// The frontends for browsers, if enabled.
     pub web: Option<Web>,
     socket: PathBuf,
 }
 
 impl Balancer {
-    /// Starts it in front of these servers.
+    /// Starts HAProxy in front of these servers.
     ///
     /// # Errors
-    /// When haproxy is not installed, refuses its file or does not come up.
+    /// Fails if haproxy is not installed, rejects its configuration or does not start.
     pub async fn start(
         loopback: &mut Loopback,
         ingestion: Vec<Server>,
@@ -83,7 +83,7 @@ impl Balancer {
         };
         let file = dir.join("haproxy.cfg");
         std::fs::write(&file, settings.render()?)?;
-        // In the foreground and without a master: one process, which ends with this one.
+        // Run one foreground process without a master, so that it exits with the test.
         let recipe = Recipe::new("haproxy", programs::find("haproxy")?).args(["-db", "-f"]);
         let process = recipe.args([file.display().to_string()]).start(logs)?;
         let mut balancer = Self { process, ingest, ingest_rtmp, live, web, socket };
@@ -96,7 +96,7 @@ impl Balancer {
         Ok(balancer)
     }
 
-    /// What it says of its servers, to look at from another task too.
+    /// Returns a handle for reading HAProxy's statistics, which other tasks can also use.
     #[must_use]
     pub fn statistics(&self) -> Statistics {
         Statistics { socket: self.socket.clone() }
@@ -110,24 +110,24 @@ pub struct Statistics {
 }
 
 impl Statistics {
-    /// Of the HAProxy that has this stats socket.
+    /// Creates a handle for the HAProxy with this stats socket.
     #[must_use]
     pub const fn of(socket: PathBuf) -> Self {
         Self { socket }
     }
 
-    /// All servers of all backends.
+    /// Returns the state of every server in every backend.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// Fails if HAProxy does not respond.
     pub async fn servers(&self) -> Result<BTreeMap<(String, String), ServerState>> {
         parse_states(&ask(&self.socket, "show stat").await?)
     }
 
-    /// A node in the RTSP backend of its role.
+    /// Returns the state of a node in the RTSP backend for its role.
     ///
     /// # Errors
-    /// When it does not answer, or the node is not in that backend.
+    /// Fails if HAProxy does not respond or the node is not in that backend.
     pub async fn server(&self, role: Role, node: &NodeId) -> Result<ServerState> {
         let backend = rtsp_backend(role);
         let key = (backend.to_owned(), node.to_string());
@@ -135,7 +135,7 @@ impl Statistics {
     }
 }
 
-/// Where publishers are sent, or RTSP readers.
+/// Returns the name of the RTSP backend for a role.
 #[must_use]
 pub const fn rtsp_backend(role: Role) -> &'static str {
     match role {
@@ -144,24 +144,24 @@ pub const fn rtsp_backend(role: Role) -> &'static str {
     }
 }
 
-/// What HAProxy says of one server of one backend (`show stat`, the fields `status`, `weight`, `stot` and `scur`).
+/// The state of one server in one backend, from the `show stat` fields `status`, `weight`, `stot` and `scur`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerState {
     /// `UP`, `DRAIN`, `DRAIN (agent)`, `DOWN`, `no check` and so on.
     pub status: String,
     pub weight: u32,
-    /// Connections given to it since HAProxy started.
+    /// Connections sent to the server since HAProxy started.
     pub total: u64,
-    /// Connections that it has now.
+    /// Connections that are currently open.
     pub current: u64,
 }
 
-/// Sends one command to HAProxy's stats socket, or to its master's, and reads the whole answer.
+/// Sends one command to HAProxy's stats socket or master socket, and reads the whole response.
 pub(super) async fn ask(socket: &Path, command: &str) -> Result<String> {
     let asking = async {
         let mut stream = UnixStream::connect(socket).await?;
         stream.write_all(format!("{command}\n").as_bytes()).await?;
-        // The master goes on reading until then.
+        // The master socket keeps reading commands until the write side is closed.
         stream.shutdown().await?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await?;
@@ -169,15 +169,15 @@ pub(super) async fn ask(socket: &Path, command: &str) -> Result<String> {
     };
     tokio::time::timeout(Duration::from_secs(2), asking)
         .await
-        .context("no answer in 2 s")
+        .context("no response within 2 s")
         .flatten()
-        .with_context(|| format!("HAProxy, asked `{command}` at {}", socket.display()))
+        .with_context(|| format!("cannot run `{command}` on the HAProxy socket {}", socket.display()))
 }
 
-/// The servers in the CSV that `show stat` answers, by backend and server name.
+/// Parses the CSV output of `show stat` into server states, keyed by backend and server name.
 fn parse_states(csv: &str) -> Result<BTreeMap<(String, String), ServerState>> {
     let mut lines = csv.lines().filter(|line| !line.is_empty());
-    let header = lines.next().context("an empty answer")?.trim_start_matches("# ");
+    let header = lines.next().context("empty response")?.trim_start_matches("# ");
     let names: Vec<&str> = header.split(',').collect();
     let column = |name: &str| names.iter().position(|n| *n == name).with_context(|| format!("no column {name}"));
     let (backend, server) = (column("pxname")?, column("svname")?);
@@ -186,7 +186,7 @@ fn parse_states(csv: &str) -> Result<BTreeMap<(String, String), ServerState>> {
     for line in lines {
         let fields: Vec<&str> = line.split(',').collect();
         if fields.len() < names.len() {
-            bail!("a line of {} fields where the header has {}: {line}", fields.len(), names.len());
+            bail!("line has {} fields, but the header has {}: {line}", fields.len(), names.len());
         }
         if ["FRONTEND", "BACKEND"].contains(&fields[server]) {
             continue;

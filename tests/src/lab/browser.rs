@@ -1,7 +1,7 @@
-//! Browsers as people have them: Chromium, without a window, on the pages that MediaMTX and agents serve.
+//! Runs headless Chromium on the pages that MediaMTX and the agents serve.
 //!
-//! chromedriver speaks for it (W3C WebDriver, over HTTP). Chromium itself is started here, so that it ends with the lab,
-//! and chromedriver joins it.
+//! Tests control the browser through chromedriver (W3C WebDriver). This module starts Chromium itself, so that it exits
+//! with the test cluster, and chromedriver attaches to it.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -16,20 +16,20 @@ use super::process::{Process, Recipe};
 use super::programs;
 use super::wait::wait_for;
 
-/// Chromium needs some seconds on a busy machine.
+/// Chromium needs several seconds to start on a busy machine.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);
 
-/// In the page: notes each time that no new picture came for over a second. A page with `players/mtxfleet.js` shows its sessions
-/// one after another in a `<video>` each: notes the time between two pictures where they change, too. MediaMTX's page for MoQ draws
-/// its pictures itself, and closes each behind it.
+/// A script that runs in the page and records every freeze of more than a second. `players/mtxfleet.js` plays each
+/// session in its own `<video>` element, so the script also records the gap at each switch. MediaMTX's MoQ page draws
+/// frames itself, so there the script counts calls of `VideoFrame.close`.
 const WATCH: &str = "
     const shown = () => window.player ? window.player.video : document.getElementById('video');
     const seen = { last: performance.now(), cuts: [], changes: [], longest: 0, drawn: 0 };
-    const drew = new WeakMap(); // when each <video> had its last picture
+    const drew = new WeakMap(); // time of the last frame of each <video>
     let before, stood;
     const picture = (video, now) => {
         const still = (now - seen.last) / 1000;
-        // One picture alone ends no cut.
+        // A single frame does not end a freeze.
         if (still > 1) seen.cuts.push(still + (stood ? seen.cuts.pop() : 0));
         stood = still > 1;
         if (before && before !== video) seen.changes.push(still);
@@ -37,7 +37,7 @@ const WATCH: &str = "
         seen.last = now;
         before = video;
     };
-    // A busy page hears later of a picture than it is on screen.
+    // Use the presentation time, because a busy page runs this callback late.
     const pictureOf = (video) => (_, { presentationTime }) => {
         drew.set(video, presentationTime);
         video.requestVideoFrameCallback(pictureOf(video));
@@ -54,7 +54,7 @@ const WATCH: &str = "
             drew.set(video, 0);
             video.requestVideoFrameCallback(pictureOf(video));
         }
-        // It played beneath the one before. If its picture is newer than that one's last, the change itself shows a new picture.
+        // The new element was playing behind the old one. If its frame is newer, the switch itself shows a new frame.
         const top = shown();
         if (top !== before && drew.get(top) > drew.get(before)) picture(top, performance.now());
     };
@@ -74,28 +74,28 @@ const LOOK: &str = "
              message: document.getElementById('message')?.innerText ?? '' };
 ";
 
-/// What a viewer sees.
+/// The playback state of a viewer's page.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Seen {
-    /// Decoded since the page began to play, or began again.
+    /// Frames decoded since playback last started.
     pub pictures: u64,
     pub width: u32,
-    /// Seconds since the picture changed last.
+    /// Seconds since the last new frame.
     pub still: f64,
-    /// Seconds of each standstill of over a second that is over.
+    /// The length in seconds of each finished freeze that lasted more than a second.
     pub cuts: Vec<f64>,
-    /// Seconds between the last picture of a session and the first of the next, of `players/mtxfleet.js`.
+    /// For each session switch by `players/mtxfleet.js`, the seconds between the last old frame and the first new one.
     pub changes: Vec<f64>,
-    /// The longest time between two pictures of one session, since [`Viewer::count_anew`].
+    /// The longest gap in seconds between two frames of one session since [`Viewer::reset_longest_gap`].
     pub longest: f64,
-    /// The node that it plays from, where the page says so: `players/mtxfleet.js` does.
+    /// The node that the page plays from. Only `players/mtxfleet.js` reports it.
     pub node: Option<String>,
     pub url: String,
-    /// What the page says, instead of playing.
+    /// The message that the page shows instead of video.
     pub message: String,
 }
 
-/// A Chromium with one page.
+/// A Chromium instance with one page.
 #[derive(Debug)]
 pub struct Browser {
     session: String,
@@ -103,28 +103,28 @@ pub struct Browser {
     _driver: Process,
 }
 
-/// What a page is looked at on.
+/// The screen that the browser emulates.
 #[derive(Debug, Clone, Copy)]
 pub struct Screen {
     pub width: u32,
     pub height: u32,
-    /// It scales pages as phones do.
+    /// Whether pages are scaled as on a phone.
     pub is_phone: bool,
-    /// Its owner prefers dark pages.
+    /// Whether the user prefers a dark colour scheme.
     pub is_dark: bool,
 }
 
-/// The key that goes from one control of a page to the next, as WebDriver names it.
+/// The WebDriver code of the Tab key.
 pub const TAB: char = '\u{e004}';
 
-/// A viewer with one page.
+/// A browser that plays one stream.
 #[derive(Debug)]
 pub struct Viewer {
     name: String,
     browser: Browser,
 }
 
-/// What every Chromium here is started with: no window, its own folder, and nobody to talk to but the lab.
+/// Returns the arguments for every Chromium: headless, with its own profile, and restricted to loopback addresses.
 #[must_use]
 pub fn arguments(profile: &Path) -> Vec<String> {
     let fixed = [
@@ -136,46 +136,46 @@ pub fn arguments(profile: &Path) -> Vec<String> {
         "--disable-component-update",
         "--disable-sync",
         "--disable-quic",
-        // It looks up names of its maker all the same.
+        // Chromium looks up Google hosts despite the flags above, so block all name resolution.
         "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*",
     ];
-    // Its sandbox refuses to be started by root, and only by root.
+    // The sandbox does not start as root, so disable it only in that case.
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
     let fixed = fixed.into_iter().chain(is_root.then_some("--no-sandbox")).map(str::to_owned);
     fixed.chain([format!("--user-data-dir={}", profile.display())]).collect()
 }
 
-/// A Chromium for a page that plays by itself: its address is the argument that lacks.
+/// Returns the command for a Chromium that autoplays video. The caller appends the page's URL.
 ///
 /// # Errors
-/// When there is no Chromium.
+/// Fails if Chromium is not installed.
 pub fn chromium(name: &str, profile: &Path) -> Result<Recipe> {
     Ok(Recipe::new(format!("{name}-chromium"), programs::find("chromium")?).args(arguments(profile)).args([
         "--autoplay-policy=no-user-gesture-required",
-        // The lab is on loopback, which WebRTC leaves out as a rule.
+        // The test cluster runs on loopback, which WebRTC excludes by default.
         "--allow-loopback-in-peer-connection",
         "--disable-features=WebRtcHideLocalIpsWithMdns",
     ]))
 }
 
 impl Browser {
-    /// Which program is missing, if any.
+    /// Returns a message if Chromium or chromedriver is not installed.
     #[must_use]
     pub fn missing() -> Option<String> {
         let found = programs::find("chromium").and_then(|_| programs::find("chromedriver"));
         found.err().map(|_| "chromium and chromedriver are not on PATH (Debian: chromium, chromium-driver)".to_owned())
     }
 
-    /// Starts one that keeps its files in `folder`, and opens a page.
+    /// Starts a browser with its profile in `directory`, and opens a page.
     ///
     /// # Errors
-    /// When Chromium does not start, or there is no such page.
+    /// Fails if Chromium does not start or the page cannot be loaded.
     pub async fn open(name: &str, url: &str, folder: &Path, logs: &Path) -> Result<Self> {
         let profile = folder.join(name);
-        // The lab's certificates are its own.
+        // The test cluster has its own certificate authority.
         let mut chromium = chromium(name, &profile)?.args(["--remote-debugging-port=0", "--ignore-certificate-errors"]);
         if url.starts_with("https://") {
-            // MoQ needs it.
+            // MoQ runs over QUIC.
             chromium.args.retain(|argument| argument != "--disable-quic");
         }
         let chromium = chromium.args(["about:blank"]);
@@ -198,34 +198,34 @@ impl Browser {
             "browserName": "chrome", "goog:chromeOptions": { "debuggerAddress": format!("127.0.0.1:{debugger}") },
         } } });
         let session = post(&format!("http://127.0.0.1:{port}/session"), &join).await?;
-        let id = session["sessionId"].as_str().context("chromedriver gave no session")?;
+        let id = session["sessionId"].as_str().context("chromedriver returned no session ID")?;
         let session = format!("http://127.0.0.1:{port}/session/{id}");
         let browser = Self { session, _chromium: chromium, _driver: driver };
         browser.go(url).await?;
         Ok(browser)
     }
 
-    /// Opens another page in the place of this one, or the same anew.
+    /// Navigates to a URL, or reloads the page if the URL is the same.
     ///
     /// # Errors
-    /// When there is no such page.
+    /// Fails if the page cannot be loaded.
     pub async fn go(&self, url: &str) -> Result<()> {
         self.say("url", &json!({ "url": url })).await?;
         Ok(())
     }
 
-    /// Runs the body of a function in the page, and gives what it returns, or what the promise comes to that it returns.
+    /// Runs a function body in the page and returns its result. A returned promise is awaited.
     ///
     /// # Errors
-    /// When it throws, or the browser does not answer.
+    /// Fails if the script throws or the browser does not respond.
     pub async fn run(&self, script: &str) -> Result<Value> {
         self.say("execute/sync", &json!({ "script": script, "args": [] })).await
     }
 
-    /// Shows pages on this screen from now on.
+    /// Emulates this screen from now on.
     ///
     /// # Errors
-    /// When the browser does not answer.
+    /// Fails if the browser does not respond.
     pub async fn show_on(&self, screen: Screen) -> Result<()> {
         let Screen { width, height, is_phone, is_dark } = screen;
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": is_phone });
@@ -239,10 +239,10 @@ impl Browser {
         Ok(())
     }
 
-    /// Presses a key so many times.
+    /// Presses a key repeatedly.
     ///
     /// # Errors
-    /// When the browser does not answer.
+    /// Fails if the browser does not respond.
     pub async fn press(&self, key: char, times: usize) -> Result<()> {
         let press = ["keyDown", "keyUp"].map(|does| json!({ "type": does, "value": key }));
         let presses: Vec<Value> = std::iter::repeat_n(press, times).flatten().collect();
@@ -257,53 +257,53 @@ impl Browser {
 }
 
 impl Viewer {
-    /// Which program is missing, if any.
+    /// Returns a message if Chromium or chromedriver is not installed.
     #[must_use]
     pub fn missing() -> Option<String> {
         Browser::missing()
     }
 
-    /// Opens a page, and waits until it shows moving pictures.
+    /// Opens a page and waits until video is playing.
     ///
     /// # Errors
-    /// When Chromium does not start or the page does not play; the message says what the page says.
+    /// Fails if Chromium does not start or the video does not play. The error includes the page's own message.
     pub async fn watch(name: &str, url: &str, folder: &Path, logs: &Path) -> Result<Self> {
         let viewer = Self { name: name.to_owned(), browser: Browser::open(name, url, folder, logs).await? };
         viewer.browser.run(WATCH).await?;
         viewer.wait_playing().await?;
-        // From here on, a standstill counts.
+        // Ignore freezes during start-up.
         viewer.browser.run("window.seen.cuts.length = 0;").await?;
         Ok(viewer)
     }
 
-    /// Runs the body of a function in its page.
+    /// Runs a function body in the page.
     ///
     /// # Errors
-    /// When it throws, or the browser does not answer.
+    /// Fails if the script throws or the browser does not respond.
     pub async fn run(&self, script: &str) -> Result<()> {
         self.browser.run(script).await.map(drop)
     }
 
-    /// What was late before does not count any more.
+    /// Resets the longest gap between frames to zero.
     ///
     /// # Errors
-    /// When the browser does not answer.
+    /// Fails if the browser does not respond.
     pub async fn count_anew(&self) -> Result<()> {
         self.run("window.seen.longest = 0;").await
     }
 
-    /// What it sees now.
+    /// Returns the current playback state.
     ///
     /// # Errors
-    /// When the browser does not answer.
+    /// Fails if the browser does not respond.
     pub async fn look(&self) -> Result<Seen> {
         Ok(serde_json::from_value(self.browser.run(LOOK).await?)?)
     }
 
-    /// Waits until pictures move.
+    /// Waits until video is playing.
     ///
     /// # Errors
-    /// When they do not.
+    /// Fails on timeout.
     pub async fn wait_playing(&self) -> Result<()> {
         wait_for(format!("{} to play", self.name), STARTS_WITHIN, async || -> Result<()> {
             let seen = self.look().await?;
@@ -314,10 +314,10 @@ impl Viewer {
     }
 }
 
-/// The answer's `value`.
+/// Sends a WebDriver command and returns the `value` field of the response.
 async fn post(url: &str, body: &Value) -> Result<Value> {
     let answer = client().post(url).timeout(STARTS_WITHIN).json(body).send().await?;
     let (status, mut said): (_, Value) = (answer.status(), answer.json().await?);
-    ensure!(status.is_success(), "chromedriver, asked {:.300}, answered {status}: {said}", body.to_string());
+    ensure!(status.is_success(), "chromedriver answered the request {:.300} with {status}: {said}", body.to_string());
     Ok(said["value"].take())
 }

@@ -1,4 +1,4 @@
-//! Cameras: ffmpeg encoding a moving picture live and publishing it over RTSP.
+//! Test cameras. Each is an ffmpeg process that encodes a test pattern in real time and publishes it over RTSP.
 
 use std::path::Path;
 
@@ -7,35 +7,35 @@ use anyhow::Result;
 use super::process::{Process, Recipe};
 use super::programs;
 
-/// Frames a second of every camera.
+/// The frame rate of every camera, in frames per second.
 pub const FRAME_RATE: u32 = 25;
 
-/// What a camera sends. Pictures are small: two cores carry the whole fleet.
+/// The codecs that a camera sends. The resolution is low so that the whole fleet runs on two cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum CameraKind {
-    /// H.264, one slice a picture, no B-frames.
+    /// H.264 with one slice per frame and no B-frames.
     H264,
     /// H.265.
     H265,
-    /// H.264 with AAC beside it.
+    /// H.264 with AAC audio.
     H264WithAudio,
-    /// H.264 with two B-frames between references: decode order differs from display order.
+    /// H.264 with two B-frames between reference frames, so decode order differs from display order.
     H264WithBFrames,
-    /// H.264 with several slices in each picture.
+    /// H.264 with several slices per frame.
     H264Slices,
-    /// H.264 with Opus beside it.
+    /// H.264 with Opus audio.
     H264WithOpus,
-    /// H.265 with G.711 (A-law) beside it.
+    /// H.265 with G.711 A-law audio.
     H265WithG711,
-    /// Motion JPEG (RFC 2435) with G.711 (mu-law) beside it.
+    /// Motion JPEG (RFC 2435) with G.711 mu-law audio.
     Mjpeg,
 }
 
 impl CameraKind {
-    /// One of each that the demo shows.
+    /// The cameras that the demo uses.
     pub const DEMO: [Self; 4] = [Self::H264, Self::H265, Self::H264WithAudio, Self::H264WithBFrames];
 
-    /// In words, for tables.
+    /// Returns a short label for tables.
     #[must_use]
     pub const fn words(self) -> &'static str {
         match self {
@@ -82,9 +82,9 @@ impl CameraKind {
                 "-x264-params",
                 "b-adapt=0:rc-lookahead=4:scenecut=0",
             ],
-            // RTP has room for the standard's own tables only.
+            // JPEG over RTP supports only the standard Huffman tables.
             Self::Mjpeg => &["-c:v", "mjpeg", "-huffman", "default", "-q:v", "8"],
-            // Threads of a pool lower their own priority, and fall behind on a busy machine.
+            // Disable x265's thread pool, whose threads lower their own priority and fall behind on a busy machine.
             Self::H265 | Self::H265WithG711 => &[
                 "-c:v",
                 "libx265",
@@ -98,7 +98,7 @@ impl CameraKind {
         }
     }
 
-    /// What encodes the sound of those that have it.
+    /// Returns the ffmpeg arguments for the audio encoder, if this kind has audio.
     fn sound(self) -> Option<&'static [&'static str]> {
         match self {
             Self::H264WithAudio => Some(&["-c:a", "aac", "-b:a", "64k", "-ac", "1"]),
@@ -110,41 +110,41 @@ impl CameraKind {
     }
 }
 
-/// One camera of a lab.
+/// One camera of the test cluster.
 #[derive(Debug)]
 pub struct Camera {
-    /// The path it publishes as.
+    /// The path to which the camera publishes.
     pub name: String,
     pub kind: CameraKind,
     pub process: Process,
 }
 
 impl Camera {
-    /// Starts the camera; it publishes to `rtsp://TO/NAME`.
+    /// Starts a camera that publishes to `rtsp://TO/NAME`.
     ///
     /// # Errors
-    /// When ffmpeg is not there or cannot be run.
+    /// Fails if ffmpeg is not installed or cannot be started.
     pub fn start(name: &str, kind: CameraKind, to: &str, log_dir: &Path) -> Result<Self> {
-        // A keyframe every 2 s, as cameras do: a reader that starts cold waits for it.
+        // Send a keyframe every 2 s, as real cameras do, so that a new reader has to wait for one.
         Self::with_group_of(2 * FRAME_RATE, name, kind, to, log_dir)
     }
 
-    /// The same with so many frames from one keyframe to the next.
+    /// Like [`Self::start`], but with a keyframe interval of `frames`.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub fn with_group_of(frames: u32, name: &str, kind: CameraKind, to: &str, log_dir: &Path) -> Result<Self> {
         let ffmpeg = programs::find("ffmpeg")?;
-        // A picture that moves everywhere and shows the time, so that hardly two frames are alike; noise makes sure.
-        // The filter paces it evenly; with `-re` frames come in pairs.
-        // Small: encoding takes more of a machine than the fleet that is tried on it.
+        // A moving test pattern with added noise makes almost every frame unique. The `realtime` filter paces frames
+        // evenly, whereas `-re` sends them in pairs. The resolution is low because encoding costs more CPU than the
+        // fleet under test.
         let picture = format!("testsrc2=size=160x90:rate={FRAME_RATE},noise=alls=6:allf=t,realtime");
         let mut args: Vec<String> =
             ["-hide_banner", "-loglevel", "warning", "-nostdin", "-f", "lavfi", "-i"].map(str::to_owned).to_vec();
         args.push(picture);
         let more = |args: &mut Vec<String>, these: &[&str]| args.extend(these.iter().map(|arg| (*arg).to_owned()));
         if let Some(encoder) = kind.sound() {
-            // Noise, so that hardly two pieces are alike in any codec.
+            // Noise makes almost every audio frame unique, in any codec.
             more(&mut args, &["-f", "lavfi", "-i", "anoisesrc=sample_rate=48000:amplitude=0.3,arealtime"]);
             more(&mut args, encoder);
         }
@@ -155,8 +155,8 @@ impl Camera {
         more(&mut args, &["-g", &gop, "-keyint_min", &gop, "-b:v", "300k", "-maxrate", "300k", "-bufsize", "300k"]);
         more(&mut args, &["-f", "rtsp", "-rtsp_transport", "tcp"]);
         args.push(format!("rtsp://{to}/{name}"));
-        // A camera is a machine of its own: one that lags behind its clock has holes in MediaMTX's recording. Who may not
-        // set it gets the usual priority.
+        // Raise the priority, because a camera that falls behind its clock leaves gaps in MediaMTX's recording. Without
+        // the privilege to do so, `nice` keeps the normal priority.
         let first = ["-n", "-10", &ffmpeg.display().to_string()].map(str::to_owned);
         let log = format!("camera-{}", name.replace('/', "-"));
         let process = Recipe::new(log, programs::find("nice")?).args(first).args(args).start(log_dir)?;

@@ -1,4 +1,5 @@
-//! A box of cameras that are pulled with a password: one server, one picture, as many connections as one likes.
+//! Simulates any number of password-protected cameras for the fleet to pull. One mock server serves the same stream for
+//! all of them.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -14,21 +15,21 @@ use super::wait::{PATIENCE, wait_for};
 use crate::server_binary;
 
 pub const USER: &str = "viewer";
-/// Found again in whatever should not hold it.
+/// Tests search logs and responses for this password to check that it does not leak.
 pub const PASSWORD: &str = "s3cret-0f-the-cameras";
 
-/// Dropping it stops it.
+/// The server and its source. Dropping this stops both.
 #[derive(Debug)]
 pub struct CameraBox {
     at: SocketAddr,
-    /// The one that sends; its server only passes on.
+    /// The ffmpeg process that produces the stream. The server only forwards it.
     pub sender: Camera,
     pub server: Process,
 }
 
 impl CameraBox {
     /// # Errors
-    /// When a part of it does not come up.
+    /// Fails if the server or its source does not start.
     pub async fn start(dir: &Path, logs: &Path) -> Result<Self> {
         let mut loopback = Loopback::next();
         let (at, api, metrics) = (loopback.port()?, loopback.port()?, loopback.port()?);
@@ -55,7 +56,7 @@ impl CameraBox {
         Ok(Self { at, sender, server })
     }
 
-    /// Lines of an inventory: these cameras, all of which send the one picture.
+    /// Returns inventory entries for cameras with these names. All of them point to the same stream.
     #[must_use]
     pub fn inventory<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> String {
         let camera = |name| {

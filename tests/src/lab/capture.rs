@@ -1,4 +1,4 @@
-//! All that is sent to and from some addresses of the loopback, as somebody sees it who listens on the network.
+//! Captures the packets to and from chosen loopback addresses, so that tests can check what is visible on the network.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
@@ -12,7 +12,7 @@ use socket2::{Domain, Socket, Type};
 
 const TCP: u8 = 6;
 
-/// What went either way, by the address that is listened to and its other end.
+/// The payload bytes of both directions of each flow, keyed by the captured address and its peer.
 pub type Flows = BTreeMap<(SocketAddr, SocketAddr), Vec<u8>>;
 
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub struct Capture {
 
 impl Capture {
     /// # Errors
-    /// Where this account may not listen.
+    /// Fails if this user may not open a packet socket.
     pub fn start(addresses: Vec<SocketAddr>) -> io::Result<Self> {
         let ipv4 = i32::from((libc::ETH_P_IP as u16).to_be());
         let mut socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(ipv4.into()))?;
@@ -60,7 +60,7 @@ impl Drop for Capture {
     }
 }
 
-/// Of TCP, and of UDP.
+/// Returns the source, destination and payload of an IPv4 packet that carries TCP or UDP.
 fn parse(packet: &[u8]) -> Option<([SocketAddr; 2], &[u8])> {
     let (head, rest) = packet.split_at_checked(usize::from(packet.first()? & 0x0f) * 4)?;
     let end = |ip: usize, port: usize| {

@@ -1,7 +1,7 @@
-//! The lab's cloud: `mtxfleet local-cloud`, from which the nodes of one role come, or of both.
+//! Runs `mtxfleet local-cloud`, which launches the test cluster's nodes of one or both roles.
 //!
-//! Each instance lives in a slot: a name and addresses that are known from the start, so that HAProxy lists them all and
-//! its checks tell which are taken.
+//! Each instance occupies a slot, which has a fixed name and fixed addresses. HAProxy is configured with all slots in
+//! advance, and its health checks find the occupied ones.
 
 mod files;
 mod nodes;
@@ -26,33 +26,37 @@ use super::node::{Fields, Shared, agent_config};
 use super::process::{Process, Recipe};
 use super::wait::{PATIENCE, wait_for};
 
-/// How a lab's cloud is set. Windows are short: what takes minutes in service takes seconds here.
+/// Settings for one group of the local cloud. The scaling windows are seconds long, rather than minutes as in
+/// production.
 #[derive(Debug, Clone)]
 pub struct CloudSettings {
-    /// Of its nodes.
+    /// The role of the group's nodes.
     pub role: Role,
-    /// Nodes, at least and at most; it starts with the least.
+    /// The minimum number of nodes, which is also the initial number.
     pub min: u32,
     pub max: u32,
-    /// Slots beyond `max`, for instances that end while others launch, and for a cloud that launches too many.
+    /// Slots in addition to `max`, for instances that are still terminating and for a faulty cloud that launches too
+    /// many.
     pub spare_slots: u32,
-    /// From launch to the start of MediaMTX and agent.
+    /// Time from launch until MediaMTX and the agent start.
     pub launch_delay: Duration,
-    /// Lines of `[distribution]` or `[ingestion]`, beside `min` and `max`.
+    /// TOML lines for `[distribution]` or `[ingestion]`, in addition to `min` and `max`.
     pub policy: String,
-    /// An agent or a MediaMTX that ends is started again, as a service manager does.
+    /// Whether an agent or MediaMTX that exits is restarted, as a service manager would do.
     pub restart: bool,
-    /// Ids of its nodes, `{n}` counts. Not as those of nodes that the lab starts itself, where it has both.
+    /// The pattern for node IDs, in which `{n}` is a counter. The IDs must differ from those of nodes that the test
+    /// cluster starts directly.
     pub nodes: &'static str,
-    /// Of the cloud's group, where that is not the policy's `min`: other nodes may be beside it.
+    /// The cloud group's minimum size, if it differs from the policy's `min` because other nodes of the role run
+    /// outside the group.
     pub group_min: Option<u32>,
-    /// An instance that was asked for counts as launching for so long.
+    /// How long a requested instance counts as launching.
     pub boot_deadline: Duration,
-    /// Recordings go to a disk of their own, of 4 MiB: [`CloudGroup::fill_disk`]. Needs [`can_mount`].
+    /// Whether recordings go to a separate 4 MiB file system, for [`CloudGroup::fill_disk`]. Requires [`can_mount`].
     pub small_disk: bool,
-    /// Machines replaced in ten minutes, at most.
+    /// The maximum number of machines replaced in ten minutes.
     pub replace_at_most: u32,
-    /// The agents reach it by an operator's commands, three shell scripts, and not by driver `local`.
+    /// Whether the agents use the `exec` driver with three shell scripts instead of the `local` driver.
     pub by_commands: bool,
 }
 
@@ -77,13 +81,13 @@ impl Default for CloudSettings {
 }
 
 impl CloudSettings {
-    /// So many readers for each node, and nothing foreseen.
+    /// Returns a simple policy with a fixed number of readers per node, and no headroom or prediction.
     #[must_use]
     pub fn policy(readers_per_node: u32, up_window: Duration, down_window: Duration) -> String {
         Self::policy_by("readers_per_node", readers_per_node, up_window, down_window)
     }
 
-    /// The same for ingestion nodes, by cameras.
+    /// Like [`Self::policy`], but for ingestion nodes, with a fixed number of cameras per node.
     #[must_use]
     pub fn policy_by_cameras(cameras_per_node: u32, up_window: Duration, down_window: Duration) -> String {
         Self::policy_by("cameras_per_node", cameras_per_node, up_window, down_window)
@@ -99,10 +103,10 @@ impl CloudSettings {
     }
 }
 
-/// Of an instance's folder.
+/// The mount point of the small disk, relative to the instance's directory.
 const DISK: &str = "disk";
 
-/// Whether this process may give another one a disk of its own: as root, mostly.
+/// Returns whether this process may mount a file system in a new mount namespace. This usually requires root.
 #[must_use]
 pub fn can_mount() -> bool {
     let mut tried = std::process::Command::new("unshare");
@@ -119,7 +123,7 @@ struct Slot {
     agent_check: SocketAddr,
 }
 
-/// The nodes of one role, as the local cloud keeps them.
+/// The local cloud's group for one role.
 #[derive(Debug)]
 pub struct CloudGroup {
     pub settings: CloudSettings,
@@ -129,7 +133,8 @@ pub struct CloudGroup {
     log: PathBuf,
 }
 
-/// Starts the local cloud, and the least number of instances of each group. They end with its process.
+/// Starts the local cloud with the minimum number of instances in each group. The instances stop when its process
+/// exits.
 pub(super) async fn start(
     wanted: Vec<CloudSettings>,
     shared: &Shared,
@@ -156,7 +161,7 @@ pub(super) async fn start(
         }
         groups.push(CloudGroup { settings, slots, at, dir: dir.clone(), log: log.clone() });
     }
-    // Where the lab starts no node itself, the first instances of each group are the seeds.
+    // If the test cluster starts no nodes directly, the first slot of each group is a gossip seed.
     let seeds = match shared.seeds.as_slice() {
         [] => groups.iter().filter_map(|cloud| Some(cloud.slots.first()?.gossip)).collect(),
         own => own.to_vec(),
@@ -182,43 +187,43 @@ pub(super) async fn start(
 }
 
 impl CloudGroup {
-    /// Instances that run before anybody asks for more.
+    /// Returns the initial number of instances.
     pub(super) fn at_start(&self) -> usize {
         self.settings.group_min.unwrap_or(self.settings.min) as usize
     }
 
-    /// All slots, as HAProxy lists them.
+    /// Returns all slots as HAProxy backend servers.
     pub(super) fn servers(&self) -> Vec<Server> {
         self.slots.iter().map(|slot| Server::new(&slot.name, slot.at.rtsp, slot.agent_check)).collect()
     }
 
-    /// Where agents may be, whether one lives there or not.
+    /// Returns the agent URL of every slot, whether or not it is occupied.
     pub(super) fn agent_urls(&self) -> impl Iterator<Item = String> {
         self.slots.iter().map(|slot| format!("http://{}", slot.http))
     }
 
-    /// The group of its nodes.
+    /// Fetches the group's current state from the local cloud.
     ///
     /// # Errors
-    /// When it does not answer, or oddly.
+    /// Fails if the cloud does not respond or the response is invalid.
     pub async fn group(&self) -> Result<Group> {
         let answer =
             client().get(self.url(&format!("groups/{}", self.settings.role))).send().await?.error_for_status()?;
         Ok(answer.json().await?)
     }
 
-    /// Instances that run or launch.
+    /// Returns the number of instances that are launching or running.
     ///
     /// # Errors
-    /// As [`Self::group`].
+    /// See [`Self::group`].
     pub async fn present(&self) -> Result<usize> {
         Ok(self.group().await?.present().count())
     }
 
-    /// Waits until so many instances are desired, run, and none launches or ends.
+    /// Waits until the desired capacity is `size` and exactly that many instances exist, all in service.
     ///
     /// # Errors
-    /// When that is not so in time.
+    /// Fails on timeout.
     pub async fn wait_size(&self, size: u32, bound: Duration) -> Result<()> {
         wait_for(format!("{size} instances"), bound, async || -> Result<()> {
             let group = self.group().await?;
@@ -229,10 +234,10 @@ impl CloudGroup {
         .await
     }
 
-    /// Sets the number by hand, as an operator might.
+    /// Sets the desired capacity directly, as an operator might.
     ///
     /// # Errors
-    /// When it is refused.
+    /// Fails if the cloud rejects the request.
     pub async fn set_desired(&self, desired: u32) -> Result<()> {
         let url = self.url(&format!("groups/{}/desired", self.settings.role));
         let put = client().put(url).json(&json!({ "desired": desired }));
@@ -240,84 +245,84 @@ impl CloudGroup {
         Ok(())
     }
 
-    /// Tells it to misbehave, as `docs/ref/cloud.md` lists; `{}` is well-behaved.
+    /// Injects the faults that `docs/ref/cloud.md` lists. `{}` clears all faults.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// Fails if the cloud does not respond.
     pub async fn faults(&self, faults: &Value) -> Result<()> {
         client().put(self.url("faults")).json(faults).send().await?.error_for_status()?;
         Ok(())
     }
 
-    /// Kills a program of a node, `server` or `agent`, with SIGKILL; it is started again where the settings say so.
+    /// Sends SIGKILL to a node's `server` or `agent`. The cloud restarts it if [`CloudSettings::restart`] is set.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the program is not running.
     pub fn kill(&self, node: &NodeId, program: &str) -> Result<()> {
         self.signal(node, program, libc::SIGKILL)
     }
 
-    /// A signal to both programs of a node at once: SIGKILL is a machine that is gone, SIGSTOP one that hangs.
+    /// Sends a signal to both programs of a node. SIGKILL simulates a lost machine and SIGSTOP a hung one.
     ///
     /// # Errors
-    /// When one does not run.
+    /// Fails if either program is not running.
     pub fn signal_node(&self, node: &NodeId, signal: libc::c_int) -> Result<()> {
         self.signal(node, "server", signal)?;
         self.signal(node, "agent", signal)
     }
 
-    /// A signal to one of a node's programs, `server` or `agent`.
+    /// Sends a signal to a node's `server` or `agent`.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the program is not running.
     pub fn signal(&self, node: &NodeId, program: &str, signal: libc::c_int) -> Result<()> {
         let pid = self.pid(node, program)?;
-        #[allow(unsafe_code, reason = "kill(2) has no safe wrapper in std; the pid is of a child of this lab's cloud")]
-        // SAFETY: takes two integers, touches no memory.
+        #[allow(unsafe_code, reason = "kill(2) has no safe wrapper in std; the pid belongs to a child of the local cloud")]
+        // SAFETY: kill takes two integers and accesses no memory.
         let sent = unsafe { libc::kill(pid, signal) };
-        ensure!(sent == 0, "{program} of {node} is gone already");
+        ensure!(sent == 0, "the {program} of {node} has already exited");
         Ok(())
     }
 
-    /// The agent of the next instance that is launched never speaks.
+    /// Makes the next instance launch without a working agent, so that it never joins the fleet.
     ///
     /// # Errors
-    /// When the lab's folder cannot be written.
+    /// Fails if the marker file cannot be written.
     pub fn launch_mute(&self) -> Result<()> {
         Ok(std::fs::write(files::mute(&self.dir, self.settings.role), "")?)
     }
 
-    /// A stand-in goes on, and delivers nothing of what it pulls.
+    /// Makes the node's mock server stop forwarding the streams that it pulls, while it otherwise keeps running.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the server is not running.
     pub fn still(&self, node: &NodeId) -> Result<()> {
         self.signal(node, "server", libc::SIGUSR1)
     }
 
-    /// Leaves no room where the node's recordings go. Its agent alone sees that disk.
+    /// Fills the node's recording disk, which is visible only in the agent's mount namespace.
     ///
     /// # Errors
-    /// When it has none, or its agent does not run.
+    /// Fails if the node has no small disk or its agent is not running.
     pub fn fill_disk(&self, node: &NodeId) -> Result<()> {
         let disk = self.dir.join("nodes").join(node.as_str()).join(DISK);
         let seen_by_agent = format!("/proc/{}/root{}", self.pid(node, "agent")?, disk.display());
         let mut file = std::fs::File::create(Path::new(&seen_by_agent).join("recording"))?;
         let full = std::iter::repeat_with(|| file.write_all(&[0; 4096])).find_map(Result::err);
-        ensure!(full.is_some_and(|error| error.kind() == std::io::ErrorKind::StorageFull), "it has room without end");
+        ensure!(full.is_some_and(|error| error.kind() == std::io::ErrorKind::StorageFull), "writing did not fail with a full disk");
         Ok(())
     }
 
-    /// What it did: lines of its log with this in them.
+    /// Returns the lines of the local cloud's log that contain `what`.
     ///
     /// # Errors
-    /// When the log cannot be read.
+    /// Fails if the log cannot be read.
     pub fn said(&self, what: &str) -> Result<Vec<String>> {
         let log = std::fs::read_to_string(&self.log)?;
         Ok(log.lines().filter(|line| line.contains(what)).map(str::to_owned).collect())
     }
 
-    /// The child of the local cloud whose command line names the node's folder.
+    /// Finds a node's process by the path of its configuration file on the command line.
     fn pid(&self, node: &NodeId, program: &str) -> Result<i32> {
         let file = match program {
             "agent" => "agent.toml",
@@ -331,13 +336,13 @@ impl CloudGroup {
                 return Ok(pid);
             }
         }
-        anyhow::bail!("no process runs with {named}")
+        anyhow::bail!("no process has {named} on its command line")
     }
 
-    /// The slot in which a node lives, as HAProxy calls it.
+    /// Returns the name of the node's slot, which is its server name in HAProxy.
     ///
     /// # Errors
-    /// When it is in none.
+    /// Fails if the node occupies no slot.
     pub fn slot_of(&self, node: &CloudNode) -> Result<NodeId> {
         let slot = self.slots.iter().find(|slot| format!("http://{}", slot.http) == node.api.url);
         Ok(NodeId::new(&slot.with_context(|| format!("{} is in no slot", node.id))?.name)?)

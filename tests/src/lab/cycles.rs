@@ -1,4 +1,4 @@
-//! A cluster that grows with its readers and shrinks again, once and once more, while AI workers read all along.
+//! Runs autoscaling cycles, in which the distribution cluster scales out and back in while AI workers keep reading.
 
 use std::time::{Duration, Instant};
 
@@ -15,20 +15,20 @@ use super::wait::{PATIENCE, wait_for};
 pub const UP_WINDOW: Duration = Duration::from_secs(1);
 pub const DOWN_WINDOW: Duration = Duration::from_secs(4);
 
-/// Windows, launch, drain, and a machine that has other things to do.
+/// Covers the scaling windows, a launch and a drain on a busy machine.
 const WITHIN: Duration = Duration::from_secs(120);
 
-/// Frames that every worker gets between two cycles.
+/// Frames that every worker must receive between two cycles.
 const AT_REST: usize = 25;
 
-/// Two nodes are enough for `steady` readers, and a third is wanted for [`crowd`] more.
+/// Returns settings in which two nodes can serve `steady` readers, and [`crowd`] more readers need a third.
 #[must_use]
 pub fn cloud(steady: u32) -> CloudSettings {
     let policy = CloudSettings::policy(per_node(steady), UP_WINDOW, DOWN_WINDOW);
     CloudSettings { max: 3, policy, ..CloudSettings::default() }
 }
 
-/// Viewers are given two seconds, so that a cycle takes half a minute.
+/// Returns settings that give viewers two seconds to leave, so that a cycle takes about 30 seconds.
 #[must_use]
 pub fn settings() -> Settings {
     Settings {
@@ -38,7 +38,7 @@ pub fn settings() -> Settings {
     }
 }
 
-/// Readers that come and go in a cycle.
+/// Returns the number of readers that join and leave in each cycle.
 #[must_use]
 pub const fn crowd(steady: u32) -> u32 {
     2 * per_node(steady) + 1 - steady
@@ -48,21 +48,22 @@ const fn per_node(steady: u32) -> u32 {
     steady.div_ceil(2) + 1
 }
 
-/// What a cycle came to.
+/// The results of one cycle.
 #[derive(Debug, Clone)]
 pub struct Cycle {
-    /// From the moment at which all readers read to the call of the cloud.
+    /// Time from all readers receiving video until the orchestrator asked the cloud for another node.
     pub asked_after: Duration,
-    /// The node that went, with the most workers of all.
+    /// The node that was removed, which had the most workers.
     pub gone: NodeId,
     pub workers_on_it: usize,
     pub took: Duration,
 }
 
-/// A crowd comes, a node is launched; the crowd leaves, and the node with the most workers is the one that may go.
+/// Runs one cycle. Extra readers join and a node is launched. Then they leave, and all nodes except the one with the
+/// most workers are protected, so that this node is drained.
 ///
 /// # Errors
-/// When the cluster does not follow in time, or another node goes.
+/// Fails if the cluster does not scale in time or removes the wrong node.
 pub async fn run(lab: &Lab, audience: &Audience) -> Result<Cycle> {
     let began = Instant::now();
     let cloud = lab.cloud()?;
@@ -72,7 +73,7 @@ pub async fn run(lab: &Lab, audience: &Audience) -> Result<Cycle> {
     let asked_after = asked_after(lab, &crowd, 3).await?;
     let nodes = lab.wait_cloud_nodes(3, WITHIN).await?;
     let (gone, workers_on_it) = lab.legs().await?.swap_remove(0);
-    ensure!(workers_on_it > 0, "the workers are nowhere");
+    ensure!(workers_on_it > 0, "no node has any workers");
     let kept: Vec<&CloudNode> = nodes.iter().filter(|node| node.id != gone).collect();
     for node in &kept {
         node.api.protect(true).await?;
@@ -80,7 +81,7 @@ pub async fn run(lab: &Lab, audience: &Audience) -> Result<Cycle> {
     drop(crowd);
     cloud.wait_size(2, WITHIN).await?;
     let left = lab.wait_cloud_nodes(2, WITHIN).await?;
-    ensure!(left.iter().all(|node| node.id != gone), "another node than {gone} went");
+    ensure!(left.iter().all(|node| node.id != gone), "a node other than {gone} was removed");
     for node in kept {
         node.api.protect(false).await?;
     }
@@ -88,18 +89,18 @@ pub async fn run(lab: &Lab, audience: &Audience) -> Result<Cycle> {
     Ok(Cycle { asked_after, gone, workers_on_it, took: began.elapsed() })
 }
 
-/// From the moment at which all of `crowd` receive to the one at which the cloud has been told to keep `size` instances.
-/// It may have been told before all of them did: then that is no time at all.
+/// Measures the time from all of `crowd` receiving video until the cloud's desired capacity reaches `size`. The result
+/// is zero if the capacity changed first.
 ///
 /// # Errors
-/// When that does not happen in time.
+/// Fails on timeout.
 pub async fn asked_after(lab: &Lab, crowd: &[ReconnectingReader], size: u32) -> Result<Duration> {
     let cloud = lab.cloud()?;
     let asked = async {
         let deadline = Instant::now() + WITHIN;
-        // Every 5 ms: what is measured takes some tenths of a second.
+        // Poll every 5 ms, because the measured time is only a few hundred milliseconds.
         while cloud.group().await?.desired < size {
-            ensure!(Instant::now() < deadline, "{size} instances were not asked for within {WITHIN:?}");
+            ensure!(Instant::now() < deadline, "the desired capacity did not reach {size} within {WITHIN:?}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         Ok(Instant::now())

@@ -1,4 +1,4 @@
-//! Ordering a drain and following it to its end.
+//! Helpers that start a drain and wait for it to finish.
 
 use std::time::{Duration, Instant};
 
@@ -8,14 +8,13 @@ use mtxfleet_wire::{DrainId, DrainOrder, DrainRecord, DrainView, Phase};
 use super::agent::Agent;
 use super::wait::{PATIENCE, wait_for};
 
-/// Between two looks at a drain.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Orders a drain of the agent's node, again while it is refused: on a busy machine another node may look away for a moment,
-/// and this one be needed.
+/// Requests a drain of the agent's node, and retries while the request is refused. On a busy machine another node may
+/// briefly seem down, which makes this node indispensable.
 ///
 /// # Errors
-/// When it is refused to the end, or the agent does not answer.
+/// Fails if the drain is still refused at the timeout, or the agent does not respond.
 pub async fn order(agent: &Agent, reason: &str) -> Result<DrainView> {
     let order = DrainOrder { reason: reason.to_owned(), ..DrainOrder::default() };
     let admitted = wait_for(format!("a drain of {} to be admitted", agent.node), PATIENCE, async || {
@@ -28,10 +27,10 @@ pub async fn order(agent: &Agent, reason: &str) -> Result<DrainView> {
     admitted.await?
 }
 
-/// Follows a drain until it has ended. An agent that does not answer just now is asked again: it may be restarting.
+/// Polls a drain until it ends. Failed polls are retried, because the agent may be restarting.
 ///
 /// # Errors
-/// When it has not ended after `bound`, with what it waits for.
+/// Fails if the drain has not ended after `timeout`. The error says what the drain is waiting for.
 pub async fn follow(
     agent: &Agent,
     drain: &DrainId,
@@ -59,20 +58,20 @@ pub async fn follow(
             view.phase,
             view.waiting_for
         ),
-        Ok(None) => bail!("{} knows no drain {drain}", agent.node),
+        Ok(None) => bail!("{} has no record of drain {drain}", agent.node),
         Err(error) => Err(error.context(format!("drain {drain} of {} has not ended after {bound:?}", agent.node))),
     }
 }
 
-/// Waits until a drain is in `phase`. True when it was seen there, false when it has passed it already: phases with
-/// nothing to wait for are over in a moment.
+/// Waits until a drain reaches `phase`. Returns `false` if the drain has already passed it, which happens when the
+/// phase has nothing to wait for.
 ///
 /// # Errors
-/// When it has not come so far after `bound`.
+/// Fails if the drain has not reached the phase after `timeout`.
 pub async fn wait_phase(agent: &Agent, drain: &DrainId, phase: Phase, bound: Duration) -> Result<bool> {
     let deadline = Instant::now() + bound;
     loop {
-        let view = agent.drain_view().await?.with_context(|| format!("{} knows no drain", agent.node))?;
+        let view = agent.drain_view().await?.with_context(|| format!("{} has no record of a drain", agent.node))?;
         match view.phase {
             _ if view.drain != *drain => {}
             Some(now) if now == phase => return Ok(true),
@@ -80,16 +79,16 @@ pub async fn wait_phase(agent: &Agent, drain: &DrainId, phase: Phase, bound: Dur
             Some(_) | None => return Ok(false),
         }
         if Instant::now() > deadline {
-            bail!("drain {drain} is not in {phase} after {bound:?}, but waits for {:?}", view.waiting_for);
+            bail!("drain {drain} has not reached {phase} after {bound:?}; it is waiting for {:?}", view.waiting_for);
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Orders a drain and follows it to its end.
+/// Requests a drain and waits until it ends.
 ///
 /// # Errors
-/// As [`order`] and [`follow`].
+/// See [`request`] and [`follow`].
 pub async fn run(agent: &Agent, reason: &str, bound: Duration, look: impl FnMut(&DrainView)) -> Result<DrainRecord> {
     let view = order(agent, reason).await?;
     follow(agent, &view.drain, bound, look).await

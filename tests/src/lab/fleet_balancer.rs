@@ -1,4 +1,4 @@
-//! `mtxfleet balancer` before the lab's nodes, with the HAProxy that it runs.
+//! Runs `mtxfleet balancer`, and the HAProxy that it supervises, in front of the test cluster's nodes.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
@@ -17,38 +17,39 @@ use super::process::{Process, Recipe};
 use super::programs;
 use super::wait::{PATIENCE, wait_for};
 
-/// The backend of agents that players ask.
+/// The HAProxy backend that routes web players' requests to the agents.
 const PLAYERS_ASK: &str = "distribution_players";
 
-/// Both end with this value.
+/// A running `mtxfleet balancer`. Dropping this stops it and its HAProxy.
 #[derive(Debug)]
 pub struct FleetBalancer {
     process: Process,
-    /// Those before an upgrade, frozen: what they started would end with them.
+    /// The supervisors from before each upgrade. They are frozen rather than killed, because their children would exit
+    /// with them.
     before: Vec<Process>,
     recipe: Recipe,
-    /// Where cameras publish.
+    /// The address to which cameras publish.
     pub ingest: SocketAddr,
-    /// Where workers and RTSP viewers read.
+    /// The address from which workers and RTSP viewers read.
     pub live: SocketAddr,
-    /// Where browsers watch, over HLS and by WHEP, in a lab with [`super::Builder::common_ports`].
+    /// The HLS and WHEP addresses for browsers, if the test cluster was built with [`super::Builder::common_ports`].
     pub players: Option<[SocketAddr; 2]>,
     dir: PathBuf,
 }
 
 impl FleetBalancer {
-    /// Starts one that asks the lab's agents, and waits until it sends readers to these nodes.
+    /// Starts a balancer that discovers nodes through the test cluster's agents, and waits until it routes to `nodes`.
     ///
     /// # Errors
-    /// When HAProxy or `setpriv` is not installed, or it does not come up.
+    /// Fails if HAProxy or `setpriv` is not installed, or the balancer does not start.
     pub async fn start(name: &str, lab: &Lab, nodes: &[NodeId]) -> Result<Self> {
         Self::start_with(name, lab, nodes, &[]).await
     }
 
-    /// The same with more options.
+    /// Like [`Self::start`], with extra command-line options.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub async fn start_with(name: &str, lab: &Lab, nodes: &[NodeId], more: &[&str]) -> Result<Self> {
         let mut loopback = Loopback::next();
         let (ingest, live, dir) = (loopback.port()?, loopback.port()?, lab.folder().join(name));
@@ -61,7 +62,7 @@ impl FleetBalancer {
             for_players = format!("--hls-bind {by_hls} --hls-port {hls} --whep-bind {by_whep} --whep-port {whep}");
         }
         std::fs::create_dir(&dir)?;
-        // What it starts outlives it, but not this test.
+        // The balancer's children normally outlive it. Wrap them so that they cannot outlive the test.
         let ending_with_it = |name: &str, program: &Path| -> Result<String> {
             let script = dir.join(name);
             let text =
@@ -93,22 +94,23 @@ impl FleetBalancer {
         recipe.clone().args(["--worker-token-file".to_owned(), token.display().to_string()]).start(&lab.logs())
     }
 
-    /// Another process takes RTSP over, as in an upgrade. Waits until the one before has ended.
+    /// Simulates an upgrade, in which a new RTSP proxy process takes over the connections. Waits until the old process
+    /// exits.
     ///
     /// # Errors
-    /// When it stays.
+    /// Fails if the old process keeps running.
     pub async fn upgrade(&mut self, lab: &Lab) -> Result<()> {
         let old = self.rtsp_pid()?;
         self.process.freeze();
-        // Any other option does what another program would.
+        // Changing any option triggers the same handover as a new binary.
         let new = Self::run(&self.recipe, lab, &self.dir.join(format!("worker-{old}.token")))?;
         self.before.push(std::mem::replace(&mut self.process, new));
         let has_ended = async || -> Result<()> {
             let stat = std::fs::read_to_string(format!("/proc/{old}/stat"))?;
-            ensure!(stat.contains(") Z "), "it runs; the log ends:\n{}", self.process.log_tail());
+            ensure!(stat.contains(") Z "), "still running; last lines of the log:\n{}", self.process.log_tail());
             Ok(())
         };
-        wait_for("the process before to end", PATIENCE, has_ended).await
+        wait_for("the old RTSP proxy to exit", PATIENCE, has_ended).await
     }
 
     #[must_use]
@@ -116,34 +118,34 @@ impl FleetBalancer {
         Statistics::of(self.dir.join("stats.sock"))
     }
 
-    /// Of the process that serves RTSP.
+    /// Returns the PID of the RTSP proxy.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the proxy has not started.
     pub fn rtsp_pid(&self) -> Result<u32> {
         Ok(std::fs::read_to_string(self.dir.join("rtsp.pid"))?.trim().parse()?)
     }
 
-    /// Of the HAProxy that has new connections.
+    /// Returns the PID of the HAProxy worker that accepts new connections.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if HAProxy is not running.
     pub async fn haproxy_pid(&self) -> Result<u32> {
         let info = ask(&self.dir.join("stats.sock"), "show info").await?;
         Ok(info.lines().find_map(|line| line.strip_prefix("Pid: ")).context("no Pid")?.parse()?)
     }
 
-    /// Browsers of this lab come through it from now on, and not through the lab's own HAProxy.
+    /// Routes the test cluster's browsers through this balancer instead of the cluster's own HAProxy.
     pub fn take_browsers(&self, lab: &mut Lab) {
         if let Some((web, [hls, whep])) = lab.balancer.web.as_mut().zip(self.players) {
             (web.hls.bind, web.whep.bind) = (hls, whep);
         }
     }
 
-    /// Waits until it sends readers, and players, to each of these nodes.
+    /// Waits until the balancer routes readers and players to each of these nodes.
     ///
     /// # Errors
-    /// When it does not in time.
+    /// Fails on timeout.
     pub async fn wait_open(&self, nodes: &[NodeId]) -> Result<()> {
         wait_for(format!("{} to send readers to {nodes:?}", self.process.name()), PATIENCE, async || -> Result<()> {
             let servers = self.statistics().servers().await?;
@@ -151,44 +153,44 @@ impl FleetBalancer {
                 let of_node = |(backend, server): &(String, String)| server == node.as_str() && backend != PLAYERS_ASK;
                 let states: Vec<_> = servers.iter().filter(|(place, _)| of_node(place)).collect();
                 let is_open = !states.is_empty() && states.iter().all(|(_, state)| state.status == "UP");
-                ensure!(is_open, "{node} is not open: {states:?}");
+                ensure!(is_open, "{node} is not up: {states:?}");
             }
-            TcpStream::connect(self.live).await.context("nobody serves RTSP")?;
+            TcpStream::connect(self.live).await.context("the RTSP port is not listening")?;
             Ok(())
         })
         .await
-        .with_context(|| format!("its log ends:\n{}", self.process.log_tail()))
+        .with_context(|| format!("last lines of the balancer's log:\n{}", self.process.log_tail()))
     }
 
-    /// It and HAProxy are gone for so long, with all that went through it.
+    /// Kills the balancer and HAProxy, which drops all their connections, and restarts them after `duration`.
     ///
     /// # Errors
-    /// When it does not end, or cannot be started again.
+    /// Fails if they do not exit or cannot be restarted.
     pub async fn crash(&mut self, lasts: Duration) -> Result<()> {
         self.process.kill();
-        let ended = async || if TcpStream::connect(self.live).await.is_err() { Ok(()) } else { Err("it listens") };
-        wait_for("HAProxy to end", PATIENCE, ended).await?;
+        let ended = async || if TcpStream::connect(self.live).await.is_err() { Ok(()) } else { Err("still listening") };
+        wait_for("HAProxy to exit", PATIENCE, ended).await?;
         tokio::time::sleep(lasts).await;
         self.process.restart()
     }
 
-    /// Another worker of HAProxy takes over; the one before keeps its connections.
+    /// Reloads HAProxy. A new worker accepts connections, and the old worker keeps its existing ones.
     ///
     /// # Errors
-    /// When its master does not answer.
+    /// Fails if the master process does not respond.
     pub async fn reload(&self) -> Result<()> {
         ask(&self.dir.join("master.sock"), "reload").await.map(drop)
     }
 
-    /// HAProxy hears and passes on nothing for so long. It goes on then, also where this test has ended.
+    /// Suspends HAProxy for `duration`. A separate shell resumes it, even if the test has ended by then.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if HAProxy is not running.
     pub async fn cut_off(&self, lasts: Duration) -> Result<()> {
         let pid = self.haproxy_pid().await?;
         let still = format!("kill -STOP {pid}; sleep {}; kill -CONT {pid}", lasts.as_secs());
         let status = tokio::process::Command::new("sh").args(["-c", &still]).status().await?;
-        ensure!(status.success(), "HAProxy, {pid}, cannot be stopped for a while: {status}");
+        ensure!(status.success(), "cannot suspend HAProxy (pid {pid}): {status}");
         Ok(())
     }
 }

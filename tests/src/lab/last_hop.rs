@@ -1,4 +1,5 @@
-//! Cameras, viewers and workers that come through `mtxfleet balancer`, and what may happen to the nodes behind it.
+//! A test scenario in which cameras, viewers and workers all connect through `mtxfleet balancer`, while the nodes
+//! behind it are drained, killed or frozen.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,18 +20,18 @@ use crate::server_binary::ServerBinary;
 
 const WITHIN: Duration = Duration::from_secs(90);
 
-/// A reader that has all but so many of its camera's frames is level with it.
+/// A reader that is at most this many frames behind its camera has caught up.
 const UNDER_WAY: usize = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     Drain,
-    /// Of MediaMTX and its agent, as the next one.
+    /// Kills both MediaMTX and its agent. `Freeze` also applies to both.
     Kill,
     Freeze,
 }
 
-/// One camera, with a viewer and a worker.
+/// One camera with one viewer and one worker.
 #[derive(Debug)]
 pub struct Chain {
     pub stream: String,
@@ -39,7 +40,7 @@ pub struct Chain {
     worker: Worker,
 }
 
-/// What became of its frames and connections.
+/// The disconnects and frame comparisons of one [`Chain`].
 #[derive(Debug, Clone)]
 pub struct Fate {
     pub camera_cut_off: u64,
@@ -56,10 +57,10 @@ impl Fate {
 }
 
 impl Chain {
-    /// Through a balancer that has these ports for cameras and for readers.
+    /// Starts a chain through a balancer with these addresses for cameras and readers.
     ///
     /// # Errors
-    /// When the camera is not taken, or nobody gets it.
+    /// Fails if the camera cannot publish or the readers receive nothing.
     pub async fn start(lab: &Lab, [ingest, live]: [SocketAddr; 2], stream: &str, gop: u64) -> Result<Self> {
         let start = async || OddCamera::start(ingest, stream, Habit::Gop(gop)).await;
         let camera = wait_for("a node for the camera", PATIENCE, start).await?;
@@ -71,26 +72,27 @@ impl Chain {
         Ok(Self { stream: stream.to_owned(), camera, viewer, worker })
     }
 
-    /// Until viewer and worker have a frame that the camera has not sent yet, and the worker needs no recording any more.
+    /// Waits until the viewer and the worker receive a frame sent after this call, and the worker is no longer
+    /// replaying a recording.
     ///
     /// # Errors
-    /// When they get none.
+    /// Fails if they receive no new frames.
     pub async fn go_on(&self) -> Result<()> {
         let before = self.camera.sent.pictures().len() + UNDER_WAY;
         wait_for(format!("new frames of {}", self.stream), WITHIN, async || {
             let sent = self.camera.sent.pictures();
             for (who, frames) in [("viewer", self.viewer.so_far()), ("worker", self.worker.so_far())] {
                 let last = frames.last().map(|frame| frame.hash);
-                ensure!(sent.iter().skip(before).any(|sent| Some(sent.hash) == last), "none at its {who}");
+                ensure!(sent.iter().skip(before).any(|sent| Some(sent.hash) == last), "no new frames at the {who}");
             }
-            ensure!(self.worker.status().replay.is_none(), "its worker reads a recording");
+            ensure!(self.worker.status().replay.is_none(), "the worker is still replaying a recording");
             Ok(())
         })
         .await
     }
 
     /// # Errors
-    /// When nothing can be compared.
+    /// Fails if the frames cannot be compared.
     pub async fn finish(self) -> Result<Fate> {
         self.go_on().await?;
         let (viewer, worker) = tokio::join!(self.viewer.stop(), self.worker.stop());
@@ -104,7 +106,7 @@ impl Chain {
     }
 }
 
-/// Two ingestion and three distribution nodes behind a balancer.
+/// A test cluster of two ingestion and three distribution nodes behind `mtxfleet balancer`.
 #[derive(Debug)]
 pub struct Stage {
     pub chains: Vec<Chain>,
@@ -113,18 +115,18 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// With a chain for each length of a group of pictures, `cam1` first.
+    /// Starts one chain for each GOP length. The streams are named `cam1`, `cam2` and so on.
     ///
     /// # Errors
-    /// When a part does not come up.
+    /// Fails if a process does not start.
     pub async fn start(server: ServerBinary, gops: &[u64]) -> Result<Self> {
         Self::start_with(server, gops, Settings::demo()).await
     }
 
-    /// The same with other settings.
+    /// Like [`Self::start`], with custom agent settings.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub async fn start_with(server: ServerBinary, gops: &[u64], settings: Settings) -> Result<Self> {
         let lab = Lab::builder().ingestion(2).settings(settings).server(server).start().await?;
         let nodes: Vec<NodeId> = lab.nodes.iter().map(|node| node.id.clone()).collect();
@@ -136,14 +138,15 @@ impl Stage {
         Ok(Self { chains, balancer, lab })
     }
 
-    /// To the node of this role that the balancer has for that stream. When all have gone on, it is brought back.
+    /// Applies `event` to the node of this role through which the balancer routes `stream`. Once all chains receive
+    /// frames again, the node returns to service.
     ///
     /// # Errors
-    /// When somebody does not go on, or it does not come back.
+    /// Fails if a chain does not recover or the node does not return.
     pub async fn happen(&mut self, event: Event, role: Role, stream: &str) -> Result<NodeId> {
         let id = wait_for(format!("one {role} node for {stream}"), WITHIN, async || self.node_of(role, stream).await)
             .await?;
-        tracing::info!(?event, node = %id, "it happens");
+        tracing::info!(?event, node = %id, "disrupting node");
         let node = self.lab.node_mut(&id)?;
         match event {
             Event::Drain => {
@@ -160,7 +163,7 @@ impl Stage {
         futures::future::try_join_all(self.chains.iter().map(Chain::go_on)).await?;
         let node = self.lab.node_mut(&id)?;
         if event == Event::Drain {
-            node.agent.undrain().await?.with_context(|| format!("{id} does not come back"))?;
+            node.agent.undrain().await?.with_context(|| format!("{id} refused to return to service"))?;
         } else {
             node.agent.process.kill();
             node.server.process.kill();
@@ -188,7 +191,7 @@ impl Stage {
     }
 
     /// # Errors
-    /// As [`Chain::finish`].
+    /// See [`Chain::finish`].
     pub async fn finish(&mut self) -> Result<Vec<Fate>> {
         futures::future::try_join_all(self.chains.drain(..).map(Chain::finish)).await
     }

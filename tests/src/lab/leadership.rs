@@ -1,4 +1,4 @@
-//! Who orchestrates, as the agents themselves say, and how long a change takes.
+//! Finds the current orchestrator from the agents' own reports, and measures how long a failover takes.
 
 use std::time::{Duration, Instant};
 
@@ -10,36 +10,36 @@ use super::agent::Api;
 use super::node::{Node, Settings};
 use super::wait::wait_for;
 
-/// Nodes stand for election and decide, and do nothing of it.
+/// Returns settings in which nodes hold elections and make scaling decisions, but only as a dry run.
 #[must_use]
 pub fn settings() -> Settings {
-    // Whatever else runs on this machine is no load of the fleet.
+    // Ignore CPU load, most of which comes from other processes on this machine.
     let more =
         "[orchestrator]\nenabled = true\ndry_run = true\n[ingestion]\ncpu_limit = 0\n[distribution]\ncpu_limit = 0\n";
     Settings { more: more.to_owned(), ..Settings::default() }
 }
 
-/// One that does not answer in this time is frozen or dead.
+/// An agent that does not respond within this time is treated as frozen or dead.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
-/// An orchestrator, by its own word.
+/// A node that reports itself as the acting orchestrator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leader {
     pub node: NodeId,
     pub epoch: u64,
 }
 
-/// What this node's own agent says of a role.
+/// Returns this node's own view of a role's orchestrator.
 ///
 /// # Errors
-/// When it does not answer in time.
+/// Fails if the agent does not respond in time.
 pub async fn view(node: &Node, role: Role) -> Result<OrchestratorView> {
     let views =
         tokio::time::timeout(ANSWER_WITHIN, node.agent.orchestrators()).await.context("no answer in time")??;
-    views.into_iter().find(|view| view.role == role).with_context(|| format!("{} says nothing of {role}", node.id))
+    views.into_iter().find(|view| view.role == role).with_context(|| format!("{} reports no orchestrator state for {role}", node.id))
 }
 
-/// All nodes of the role that say they act. Those that do not answer are passed over.
+/// Returns all nodes that report themselves as the role's acting orchestrator. Nodes that do not respond are skipped.
 pub async fn acting(lab: &Lab, role: Role) -> Vec<Leader> {
     let mut leaders = Vec::new();
     for node in lab.of_role(role) {
@@ -53,23 +53,23 @@ pub async fn acting(lab: &Lab, role: Role) -> Vec<Leader> {
     leaders
 }
 
-/// The reasons of each decision that `mtxfleet decisions` shows, which asks the orchestrator itself.
+/// Returns the reasons for each decision. Like `mtxfleet decisions`, this queries the orchestrator directly.
 ///
 /// # Errors
-/// When nobody leads, or the leader does not answer.
+/// Fails if there is no leader or it does not respond.
 pub async fn reasons(lab: &Lab, role: Role) -> Result<Vec<Vec<String>>> {
     let seen_by = lab.any_agent().await?;
-    let leader = seen_by.orchestrator(role).await?.leader.context("nobody leads")?;
+    let leader = seen_by.orchestrator(role).await?.leader.context("there is no leader")?;
     let member = seen_by.fleet().await?.members.into_iter().find(|member| member.node == leader);
     let facts = member.and_then(|member| member.facts).with_context(|| format!("{leader} is not known"))?;
     let leader = Api { node: leader, url: facts.http, token: lab.token.clone() };
     Ok(leader.decisions(role).await?.into_iter().map(|decision| decision.reasons).collect())
 }
 
-/// Waits until one of the [`reasons`] has this in it, and gives it.
+/// Waits until one of the [`reasons`] contains `part`, and returns that reason.
 ///
 /// # Errors
-/// When none has in time.
+/// Fails on timeout.
 pub async fn wait_reason(lab: &Lab, role: Role, part: &str, bound: Duration) -> Result<String> {
     wait_for(format!("a decision that says {part:?}"), bound, async || -> Result<String> {
         let reasons = reasons(lab, role).await?;
@@ -79,10 +79,10 @@ pub async fn wait_reason(lab: &Lab, role: Role, part: &str, bound: Duration) -> 
     .await
 }
 
-/// Waits until one node acts, another than `before`, and gives how long that took.
+/// Waits until exactly one node other than `before` acts as orchestrator. Returns that node and the time taken.
 ///
 /// # Errors
-/// When nobody does in time, two do at once, or the epoch has not risen.
+/// Fails if there is no single new leader in time, or its epoch is not higher than the previous one.
 pub async fn wait_leader(
     lab: &Lab,
     role: Role,
@@ -96,13 +96,13 @@ pub async fn wait_leader(
         leaders.retain(|leader| before.is_none_or(|before| before.node != leader.node));
         match leaders.pop() {
             Some(leader) if leaders.is_empty() => Ok(leader),
-            Some(leader) => bail!("two act: {leader:?} and {leaders:?}"),
-            None => bail!("nobody acts"),
+            Some(leader) => bail!("several orchestrators are acting: {leader:?} and {leaders:?}"),
+            None => bail!("no orchestrator is acting"),
         }
     })
     .await?;
     if let Some(before) = before {
-        ensure!(leader.epoch > before.epoch, "{leader:?} follows {before:?}");
+        ensure!(leader.epoch > before.epoch, "{leader:?} does not have a higher epoch than {before:?}");
     }
     Ok((leader, began.elapsed()))
 }

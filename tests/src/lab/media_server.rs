@@ -1,4 +1,4 @@
-//! MediaMTX, or the stand-in, as one node of the lab runs it.
+//! Configures and runs the media server of one test cluster node, which is either MediaMTX or the mock server.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,42 +13,42 @@ use super::process::{Process, Recipe};
 use super::wait::{PATIENCE, wait_for};
 use crate::server_binary::ServerBinary;
 
-/// Sets another time zone for MediaMTX than that of its unit (`packaging/systemd/mediamtx.service`).
+/// This environment variable overrides the time zone that `packaging/systemd/mediamtx.service` sets for MediaMTX.
 pub const ZONE: &str = "MTXFLEET_LAB_ZONE";
 
-/// Where one node's server listens, all on loopback.
+/// The loopback addresses of one node's media server.
 #[derive(Debug, Clone, Copy)]
 pub struct Listeners {
     pub rtsp: SocketAddr,
-    /// In a lab with TLS.
+    /// Used only if the test cluster has TLS enabled.
     pub rtsps: SocketAddr,
     pub api: SocketAddr,
     pub metrics: SocketAddr,
     pub playback: SocketAddr,
-    /// The agent's, which a distribution server pulls from.
+    /// The address of the agent's resolver, from which a distribution server pulls streams.
     pub resolver: SocketAddr,
-    /// Where cameras publish beside RTSP, on ingestion servers of a lab that has it.
+    /// The RTMP address of an ingestion server, if RTMP is enabled.
     pub rtmp: Option<SocketAddr>,
-    /// For browsers, on distribution servers of a lab that has them.
+    /// The browser addresses of a distribution server, if enabled.
     pub web: Option<Web>,
 }
 
-/// Where browsers find a distribution server.
+/// The addresses on which a distribution server serves browsers.
 #[derive(Debug, Clone, Copy)]
 pub struct Web {
     pub hls: SocketAddr,
     pub whep: SocketAddr,
-    /// WebRTC's media, over UDP.
+    /// The UDP address for WebRTC media.
     pub media: SocketAddr,
-    /// By MoQ, and not through the load balancer.
+    /// The MoQ address, which browsers use directly rather than through the load balancer.
     pub moq: SocketAddr,
 }
 
 impl Web {
     /// # Errors
-    /// When no port is free.
+    /// Fails if no port is free.
     pub fn next(loopback: &mut Loopback) -> Result<Self> {
-        // It takes the next port, too.
+        // MoQ needs two consecutive ports.
         let (mut moq, mut next) = (loopback.port()?, loopback.port()?);
         while next.port() != moq.port() + 1 {
             (moq, next) = (next, loopback.port()?);
@@ -59,7 +59,7 @@ impl Web {
 
 impl Listeners {
     /// # Errors
-    /// When no port is free.
+    /// Fails if no port is free.
     pub fn next(loopback: &mut Loopback) -> Result<Self> {
         Ok(Self {
             rtsp: loopback.port()?,
@@ -74,10 +74,10 @@ impl Listeners {
     }
 }
 
-/// What `mtxfleet render mediamtx` prints for an agent's configuration.
+/// Returns the output of `mtxfleet render mediamtx` for an agent's configuration.
 ///
 /// # Errors
-/// When it refuses.
+/// Fails if the command fails.
 pub fn rendered(program: &Path, config: &Path, at: Listeners, dir: &Path) -> Result<String> {
     let mut render = std::process::Command::new(program);
     render.args(["render", "mediamtx", "--config"]).arg(config).args(["--rtsp", &at.rtsp.to_string()]);
@@ -99,10 +99,10 @@ pub struct MediaServer {
 }
 
 impl MediaServer {
-    /// Starts it with the file that mediamtx-config renders for its role.
+    /// Starts the server with the configuration that mediamtx-config renders for its role.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// Fails if the server cannot be started.
     pub fn start(
         binary: &ServerBinary,
         node: &NodeId,
@@ -116,7 +116,7 @@ impl MediaServer {
             rtsp: at.rtsp,
             api: at.api,
             metrics: at.metrics,
-            // Tests look at it as they like; the agent shows its credential.
+            // Tests use the API without credentials. The agent still authenticates.
             anonymous_loopback_api: true,
             protocols,
             ..usual
@@ -153,10 +153,10 @@ impl MediaServer {
         Self::start_with(binary, node, at, &text, dir, logs)
     }
 
-    /// Starts it with this file.
+    /// Starts the server with this configuration text.
     ///
     /// # Errors
-    /// When it cannot be run.
+    /// Fails if the server cannot be started.
     pub fn start_with(
         binary: &ServerBinary,
         node: &NodeId,
@@ -170,15 +170,15 @@ impl MediaServer {
         let program = std::path::absolute(&binary.path)?;
         let recipe = Recipe::new(format!("{node}-server"), program).args([file.display().to_string()]);
         let zone = std::env::var(ZONE).unwrap_or_else(|_| "UTC".to_owned());
-        // It keeps certificates that it made where it runs.
+        // MediaMTX writes the certificates that it generates to its working directory.
         let recipe = recipe.env("TZ", zone).within(dir);
         Ok(Self { process: recipe.start(logs)?, at })
     }
 
-    /// Waits until its API answers.
+    /// Waits until the server's API responds.
     ///
     /// # Errors
-    /// When it dies, or does not answer in [`PATIENCE`].
+    /// Fails if the server exits or does not respond within [`TIMEOUT`].
     pub async fn wait_ready(&mut self) -> Result<()> {
         let url = format!("http://{}/v3/paths/list", self.at.api);
         let what = format!("the API of {} to answer", self.process.name());

@@ -1,11 +1,12 @@
-//! A whole fleet on one machine, from the real parts, on loopback addresses and free ports.
+//! The test cluster: a whole fleet of real processes on one machine, using loopback addresses and free ports.
 //!
 //! ```text
 //! cameras (ffmpeg) --> HAProxy --> ingestion nodes  <--302--  distribution nodes <-- HAProxy <-- workers, viewers
 //!                                  MediaMTX + agent           MediaMTX + agent
 //!                                                    Redis
 //! ```
-//! Everything that [`Builder::start`] starts ends with the [`Lab`], or with this process however it ends.
+//! Every process that [`Builder::start`] starts is stopped when the [`TestCluster`] is dropped or the test process
+//! dies.
 
 pub mod address;
 pub mod agent;
@@ -65,10 +66,10 @@ use worker::Worker;
 
 use crate::server_binary::{self, ServerBinary};
 
-/// Name of the lab's fleet.
+/// The cluster name in the agents' configuration.
 pub const CLUSTER: &str = "lab";
 
-/// What a lab is made of; [`Builder::start`] starts it.
+/// Configures a [`TestCluster`]. Call [`Builder::start`] to start it.
 #[derive(Debug, Clone)]
 pub struct Builder {
     ingestion: usize,
@@ -86,51 +87,52 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Number of ingestion nodes (1).
+    /// Sets the number of ingestion nodes. The default is 1.
     #[must_use]
     pub const fn ingestion(mut self, nodes: usize) -> Self {
         self.ingestion = nodes;
         self
     }
 
-    /// Number of distribution nodes (3).
+    /// Sets the number of distribution nodes. The default is 3.
     #[must_use]
     pub const fn distribution(mut self, nodes: usize) -> Self {
         self.distribution = nodes;
         self
     }
 
-    /// Cameras `cam1`, `cam2`, ... of these kinds (none).
+    /// Adds publishing cameras of these kinds, named `cam1`, `cam2` and so on.
     #[must_use]
     pub fn cameras(mut self, kinds: impl Into<Vec<CameraKind>>) -> Self {
         self.cameras = kinds.into();
         self
     }
 
-    /// Cameras of these kinds that wait to be pulled (none), named as those that publish, and numbered after them. No
-    /// node pulls them before [`Lab::pull`].
+    /// Adds cameras that wait to be pulled. Their names continue the numbering of the publishing cameras. No node pulls
+    /// them until [`TestCluster::pull`] is called.
     #[must_use]
     pub fn pulled(mut self, kinds: impl Into<Vec<CameraKind>>) -> Self {
         self.pulled = kinds.into();
         self
     }
 
-    /// Redis, and what it keeps when it is killed; `None` leaves it out (keeps nothing).
+    /// Sets what Redis persists across a crash, or runs without Redis if `None`. By default Redis runs and persists
+    /// nothing.
     #[must_use]
     pub const fn redis(mut self, redis: Option<Keeps>) -> Self {
         self.redis = redis;
         self
     }
 
-    /// The media server (whichever is found, the real one first).
+    /// Sets the media server. The default is the real MediaMTX if available, and otherwise the mock server.
     #[must_use]
     pub fn server(mut self, server: ServerBinary) -> Self {
         self.server = Some(server);
         self
     }
 
-    /// All nodes of one role come from a local cloud, and none of it from [`Builder::distribution`] or
-    /// [`Builder::ingestion`]: their orchestrator grows and shrinks the cluster. Called once for each role that does.
+    /// Launches all nodes of one role through the local cloud, so that the orchestrator can scale them. This overrides
+    /// [`Builder::distribution`] or [`Builder::ingestion`]. Call it once per role.
     #[must_use]
     pub fn cloud(mut self, settings: CloudSettings) -> Self {
         match settings.role {
@@ -141,7 +143,8 @@ impl Builder {
         self
     }
 
-    /// All distribution nodes come from the model of AWS. There are none before its group is told to launch some.
+    /// Launches all distribution nodes through the AWS model. There are none until the test raises the group's desired
+    /// capacity.
     #[must_use]
     pub fn aws(mut self, settings: aws::AwsSettings) -> Self {
         self.distribution = 0;
@@ -149,38 +152,39 @@ impl Builder {
         self
     }
 
-    /// Cameras may publish by RTMP, too. The stand-in does not speak it.
+    /// Also accepts RTMP publishers. The mock server does not support RTMP.
     #[must_use]
     pub const fn rtmp(mut self) -> Self {
         self.rtmp = true;
         self
     }
 
-    /// Distribution nodes serve browsers, too: HLS and WebRTC.
+    /// Makes distribution nodes also serve HLS and WebRTC.
     #[must_use]
     pub const fn web(mut self) -> Self {
         self.web = true;
         self
     }
 
-    /// They do so at the same ports of an address each, as `mtxfleet balancer` wants it. There is room for three.
+    /// Gives each distribution node its own address with the same HLS and WebRTC ports, as `mtxfleet balancer`
+    /// requires. At most three nodes fit.
     #[must_use]
     pub const fn common_ports(mut self) -> Self {
         self.has_common_ports = true;
         self
     }
 
-    /// How the agents' drains are set.
+    /// Sets the agents' configuration.
     #[must_use]
     pub fn settings(mut self, settings: Settings) -> Self {
         self.settings = settings;
         self
     }
 
-    /// Starts everything, and waits until the fleet is whole and every camera flows.
+    /// Starts all processes, and waits until every node is in service and every camera is streaming.
     ///
     /// # Errors
-    /// When a part does not come up; the message holds the end of its log.
+    /// Fails if a process does not start. The error includes the end of its log.
     pub async fn start(self) -> Result<Lab> {
         // RUST_LOG=mtxfleet_ai_client=debug shows what the workers in this process do.
         if std::env::var_os("RUST_LOG").is_some() {
@@ -189,10 +193,10 @@ impl Builder {
         }
         let server = match self.server {
             Some(server) => server,
-            // May download a release: blocks.
+            // This blocks, because it may download a release.
             None => tokio::task::spawn_blocking(server_binary::find).await??,
         };
-        let folder = tempfile::Builder::new().prefix("mtxfleet-lab-").tempdir().context("a folder for the lab")?;
+        let folder = tempfile::Builder::new().prefix("mtxfleet-lab-").tempdir().context("cannot create the test cluster's directory")?;
         let logs = folder.path().join("logs");
         std::fs::create_dir(&logs)?;
         let mut loopback = Loopback::next();
@@ -270,7 +274,7 @@ impl Builder {
             own(role).chain(launched).chain(of_aws).collect()
         };
         let (ingestion, distribution) = (servers(Role::Ingestion), servers(Role::Distribution));
-        // In front of those nodes that have such a listener.
+        // Builds a frontend over the nodes that have the given listener.
         let frontend = |bind: SocketAddr, at: fn(Listeners) -> Option<SocketAddr>| {
             let server = |node: &Node| Some(Server::new(node.id.as_str(), at(node.server.at)?, node.agent_check));
             Frontend { bind, servers: nodes.iter().filter_map(server).collect() }
@@ -314,22 +318,22 @@ impl Builder {
     }
 }
 
-/// A running fleet. Dropping it stops every part of it.
+/// A running fleet. Dropping it stops all its processes.
 #[derive(Debug)]
 pub struct Lab {
-    // In the order in which they are stopped.
+    // The fields are dropped in this order, which is the order in which the processes must stop.
     pub cameras: Vec<Camera>,
     pub pulled: Vec<PulledCamera>,
     pub balancer: Balancer,
     pub nodes: Vec<Node>,
     local_cloud: Option<Process>,
-    /// Where the nodes of a role come from, in a lab that was built with a cloud for it.
+    /// The local cloud's groups, one for each role that it launches.
     pub groups: Vec<CloudGroup>,
     aws: Option<aws::Aws>,
     pub redis: Option<Redis>,
-    /// Which server the nodes run.
+    /// The media server that the nodes run.
     pub server: ServerBinary,
-    /// Bearer token for orders, of every agent.
+    /// The admin bearer token, which is the same for every agent.
     pub token: String,
     cluster_key: [u8; 32],
     folder: tempfile::TempDir,
@@ -354,7 +358,7 @@ impl Lab {
         }
     }
 
-    /// Where the parts keep their files and logs, until the lab is dropped.
+    /// Returns the directory for configuration files, state and logs. It is deleted when the test cluster is dropped.
     #[must_use]
     pub fn folder(&self) -> &Path {
         self.folder.path()
@@ -366,41 +370,40 @@ impl Lab {
     }
 
     /// # Errors
-    /// When there is no such node.
+    /// Fails if there is no such node.
     pub fn node(&self, id: &NodeId) -> Result<&Node> {
-        self.nodes.iter().find(|node| node.id == *id).with_context(|| format!("the lab has no node {id}"))
+        self.nodes.iter().find(|node| node.id == *id).with_context(|| format!("the test cluster has no node {id}"))
     }
 
     /// # Errors
-    /// When there is no such node.
+    /// Fails if there is no such node.
     pub fn node_mut(&mut self, id: &NodeId) -> Result<&mut Node> {
-        self.nodes.iter_mut().find(|node| node.id == *id).with_context(|| format!("the lab has no node {id}"))
+        self.nodes.iter_mut().find(|node| node.id == *id).with_context(|| format!("the test cluster has no node {id}"))
     }
 
-    /// Nodes of one role.
     pub fn of_role(&self, role: Role) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(move |node| node.role == role)
     }
 
-    /// Makes an ingestion node pull a camera, as an operator would: by a path of MediaMTX.
+    /// Makes an ingestion node pull a camera by adding a MediaMTX path, as an operator would.
     ///
     /// # Errors
-    /// When there is no such node or camera, or MediaMTX refuses.
+    /// Fails if the node or camera does not exist, or MediaMTX rejects the path.
     pub async fn pull(&self, node: &NodeId, camera: &str) -> Result<()> {
         let known = self.pulled.iter().find(|pulled| pulled.name == camera);
-        let url = known.with_context(|| format!("no camera {camera} waits to be pulled"))?.url();
+        let url = known.with_context(|| format!("there is no pulled camera {camera}"))?.url();
         let api = self.node(node)?.server.at.api;
         let path = serde_json::json!({ "source": url, "rtspTransport": "tcp" });
         let add = agent::client().post(format!("http://{api}/v3/config/paths/add/{camera}")).json(&path);
-        add.send().await?.error_for_status().with_context(|| format!("{node} does not take the path {camera}"))?;
+        add.send().await?.error_for_status().with_context(|| format!("{node} rejected the path {camera}"))?;
         Ok(())
     }
 
-    /// What the camera sends: a plain reader at the camera itself where it waits to be pulled, else at its ingestion
-    /// node, which no drain of a distribution node touches.
+    /// Starts the reference recording of a camera. A pulled camera is read directly. Any other is read at its ingestion
+    /// node, where draining a distribution node has no effect.
     ///
     /// # Errors
-    /// When no ingestion node owns the stream.
+    /// Fails if no ingestion node owns the stream.
     pub async fn record_camera(&self, stream: &str) -> Result<ReconnectingReader> {
         if let Some(camera) = self.pulled.iter().find(|camera| camera.name == stream) {
             return Ok(ReconnectingReader::start(&camera.url()));
@@ -408,10 +411,10 @@ impl Lab {
         Ok(ReconnectingReader::start(&self.url_at_owner(stream).await?))
     }
 
-    /// Where a stream is read straight from the node that has it from its camera.
+    /// Returns the URL for reading a stream directly from its owner.
     ///
     /// # Errors
-    /// When no ingestion node owns it.
+    /// Fails if no ingestion node owns the stream.
     pub async fn url_at_owner(&self, stream: &str) -> Result<String> {
         for node in self.of_role(Role::Ingestion) {
             let streams = node.agent.streams().await?;
@@ -422,32 +425,32 @@ impl Lab {
         bail!("no ingestion node owns {stream}")
     }
 
-    /// A plain reader through the load balancer, which connects again whenever it is cut off.
+    /// Starts a plain reader that connects through HAProxy and reconnects whenever it is disconnected.
     #[must_use]
     pub fn plain_reader(&self, stream: &str) -> ReconnectingReader {
         ReconnectingReader::start(&format!("rtsp://{}/{stream}", self.balancer.live))
     }
 
-    /// An AI worker with two legs at two nodes.
+    /// Starts an AI worker that reads from two nodes at once.
     ///
     /// # Errors
-    /// When it cannot open the stream.
+    /// Fails if the stream cannot be opened.
     pub async fn redundant_worker(&self, id: &str, stream: &str) -> Result<Worker> {
         Worker::open(mtxfleet_ai_client::StreamConfig { redundancy: 2, ..self.worker_config(id, stream) }).await
     }
 
-    /// An AI worker through the load balancer.
+    /// Starts an AI worker that connects through HAProxy.
     ///
     /// # Errors
-    /// When it cannot open the stream.
+    /// Fails if the stream cannot be opened.
     pub async fn worker(&self, id: &str, stream: &str) -> Result<Worker> {
         Worker::open(self.worker_config(id, stream)).await
     }
 
-    /// An AI worker through the load balancer that knows one agent only.
+    /// Starts an AI worker that connects through HAProxy and is configured with only one agent.
     ///
     /// # Errors
-    /// When it cannot open the stream.
+    /// Fails if the stream cannot be opened.
     pub async fn worker_with_agent(
         &self,
         id: &str,
@@ -459,19 +462,19 @@ impl Lab {
         Worker::open(mtxfleet_ai_client::StreamConfig { agents: vec![agent], recording_timeout, ..config }).await
     }
 
-    /// What members derive from the cluster key by this label.
+    /// Returns the secret that agents derive from the cluster key for this label.
     #[must_use]
     pub fn derived(&self, label: &str, bytes: usize) -> String {
         node::derived(&self.cluster_key, label, bytes)
     }
 
-    /// What workers show every agent.
+    /// Returns the token with which workers authenticate to the agents.
     #[must_use]
     pub fn worker_token(&self) -> String {
         node::worker_token(&self.token)
     }
 
-    /// How a worker of the lab is set, through the load balancer.
+    /// Returns the configuration of a worker that connects through HAProxy.
     #[must_use]
     pub fn worker_config(&self, id: &str, stream: &str) -> mtxfleet_ai_client::StreamConfig {
         let url = format!("rtsp://{}", self.balancer.live);
@@ -485,14 +488,14 @@ impl Lab {
         }
     }
 
-    /// The same for one that waits for recordings no longer than programs do that set nothing.
+    /// Like [`Self::worker_config`], but with the library's default recording timeout.
     #[must_use]
     pub fn impatient_worker_config(&self, id: &str, stream: &str) -> mtxfleet_ai_client::StreamConfig {
         let recording_timeout = mtxfleet_ai_client::StreamConfig::new("", "", "", "").recording_timeout;
         mtxfleet_ai_client::StreamConfig { recording_timeout, ..self.worker_config(id, stream) }
     }
 
-    /// Of the nodes that the lab started itself; where it started none, of every place where one may live.
+    /// Returns the URLs of the directly started agents or, if there are none, of all cloud slots.
     fn agent_urls(&self) -> Vec<String> {
         match self.nodes.as_slice() {
             [] => self.groups.iter().flat_map(CloudGroup::agent_urls).collect(),
@@ -502,7 +505,7 @@ impl Lab {
 }
 
 impl Drop for Lab {
-    /// All are asked to end before any is waited for.
+    /// Signals all processes first, so that they shut down in parallel.
     fn drop(&mut self) {
         for camera in &mut self.cameras {
             camera.process.signal(libc::SIGTERM);
@@ -517,28 +520,29 @@ impl Drop for Lab {
         self.balancer.process.signal(libc::SIGTERM);
         if std::thread::panicking() {
             self.folder.disable_cleanup(true);
-            eprintln!("what each process wrote is in {}", self.logs().display());
+            eprintln!("the logs of all processes are in {}", self.logs().display());
         }
     }
 }
 
-/// Labs that run side by side in a process: a fleet mostly waits, but many would make time limits say nothing on two cores.
+/// The maximum number of test clusters that run at once in a process. A fleet is mostly idle, but with more of them on
+/// two cores the timeouts would become unreliable.
 const AT_A_TIME: u32 = 2;
 
 static TURNS: Semaphore = Semaphore::const_new(AT_A_TIME as usize);
 
-/// Each test holds this while its lab runs.
+/// Waits for a permit to run a test cluster. Each test holds the permit while its cluster runs.
 ///
 /// # Panics
-/// Never: nobody closes the semaphore.
+/// Never panics, because the semaphore is never closed.
 pub async fn turn() -> SemaphorePermit<'static> {
     TURNS.acquire().await.expect("it is never closed")
 }
 
-/// As [`turn`], with no other lab beside: where the times themselves are judged, or browsers need the processors.
+/// Like [`turn`], but excludes all other test clusters. Use this for tests that measure timing or run browsers.
 ///
 /// # Panics
-/// Never: nobody closes the semaphore.
+/// Never panics, because the semaphore is never closed.
 pub async fn turn_alone() -> SemaphorePermit<'static> {
     TURNS.acquire_many(AT_A_TIME).await.expect("it is never closed")
 }

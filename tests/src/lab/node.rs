@@ -1,4 +1,4 @@
-//! One node of the lab: a media server and the agent beside it.
+//! Configures and starts one node of the test cluster, which consists of a media server and its agent.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,31 +17,34 @@ use super::wait::{PATIENCE, wait_for};
 use super::{CLUSTER, balancer, media_server};
 use crate::server_binary::ServerBinary;
 
-/// What a lab sets in its agents' configuration beside addresses.
+/// Agent settings that a test can change. Addresses are assigned automatically.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
-    /// Lines of the `[drain]` table (none: the defaults).
+    /// TOML lines for the `[drain]` table.
     pub drain: String,
-    /// Plain RTSP readers count as viewers, who leave in phase 4, and not as workers that cannot be told.
+    /// Whether plain RTSP readers count as viewers, which leave in phase 4, rather than as workers that cannot be
+    /// notified.
     pub plain_readers_are_viewers: bool,
-    /// Lines of the `[cameras]` table on ingestion nodes (none: no such table). The lab's folder is `..`.
+    /// TOML lines for the `[cameras]` table of ingestion nodes. If empty, the table is omitted. In paths, `..` is the
+    /// test cluster's directory.
     pub cameras: String,
-    /// `node.instance` of distribution nodes that the lab starts itself, and no cloud (none).
+    /// The `node.instance` of distribution nodes that the test cluster starts directly.
     pub instance: Option<String>,
-    /// More lines of the `[mediamtx]` table (none).
+    /// Extra TOML lines for the `[mediamtx]` table.
     pub mediamtx: String,
-    /// Agents write MediaMTX's files (they do not).
+    /// Whether the agents manage MediaMTX's configuration file.
     pub server_files: bool,
-    /// Distribution nodes that relay streams instead of redirecting their server (none).
+    /// The distribution nodes that relay streams instead of redirecting their server to the owner.
     pub relaying: Vec<&'static str>,
-    /// `cluster.tls` of a strict fleet (none: it is of a release before). Where nodes come from a cloud, there is none.
+    /// If set, this is the value of `cluster.tls`, and `cluster.strict` is enabled. If unset, the fleet is configured
+    /// like an earlier release. Nodes launched by a cloud ignore this.
     pub tls: Option<&'static str>,
-    /// More tables of the configuration (none). Where `[access]` is among them the program itself renders MediaMTX's files.
+    /// Extra TOML tables. If they include `[access]`, `mtxfleet render` generates MediaMTX's configuration.
     pub more: String,
 }
 
 impl Settings {
-    /// For the demo: viewers are given 6 s to leave, not a minute.
+    /// Returns the demo's settings, which give viewers 6 seconds to leave instead of a minute.
     #[must_use]
     pub fn demo() -> Self {
         let drain = "viewer_window = \"6s\"\nviewer_cut = \"4s\"\n".to_owned();
@@ -49,7 +52,7 @@ impl Settings {
     }
 }
 
-/// A node before it is started.
+/// The ID, role and addresses of a node that has not started yet.
 #[derive(Debug)]
 pub(super) struct Plan {
     id: NodeId,
@@ -86,13 +89,13 @@ impl Plan {
             balanced_as: self.id.to_string(),
             instance: shared.settings.instance.clone().filter(|_| self.role == Role::Distribution),
             web: self.at.web.is_some() && shared.settings.tls != Some("all"),
-            // As `mtxfleet init` writes it: the agent hands out the files themselves.
+            // Like `mtxfleet init`, set the recording directory, so that the agent serves segment files itself.
             disk: (self.role == Role::Ingestion).then(|| dir.join("recordings").display().to_string()),
         }
     }
 }
 
-/// What all nodes of a lab have in common.
+/// The settings that all nodes of a test cluster share.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) binary: ServerBinary,
@@ -112,7 +115,7 @@ pub struct Node {
     pub role: Role,
     pub agent: Agent,
     pub server: MediaServer,
-    /// Where HAProxy asks the agent.
+    /// The address of the agent-check responder that HAProxy polls.
     pub agent_check: SocketAddr,
 }
 
@@ -149,20 +152,20 @@ impl Node {
         Ok(node)
     }
 
-    /// Gives the agent another configuration, which it reads when it is started again.
+    /// Rewrites the agent's configuration file. The change takes effect when the agent restarts.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the file cannot be read or written.
     pub fn reconfigure(&self, folder: &Path, change: impl FnOnce(String) -> String) -> Result<()> {
         let config = folder.join(self.id.as_str()).join("mtxfleet.toml");
         let text = std::fs::read_to_string(&config).with_context(|| config.display().to_string())?;
         std::fs::write(&config, change(text)).with_context(|| config.display().to_string())
     }
 
-    /// Starts the agent again after it was killed.
+    /// Restarts the agent and waits until it responds.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// Fails if the agent does not start.
     pub async fn restart_agent(&mut self) -> Result<()> {
         self.agent.process.restart()?;
         self.wait_agent().await
@@ -177,11 +180,11 @@ impl Node {
             Ok(())
         })
         .await
-        .with_context(|| format!("its log ends:\n{}", self.agent.process.log_tail()))
+        .with_context(|| format!("last lines of the agent's log:\n{}", self.agent.process.log_tail()))
     }
 }
 
-/// What of an agent's configuration is its own.
+/// The values in an agent's configuration that differ between nodes.
 #[derive(Debug)]
 pub(super) struct Fields {
     pub(super) id: String,
@@ -193,22 +196,22 @@ pub(super) struct Fields {
     pub(super) playback: String,
     pub(super) rtsp: String,
     pub(super) gossip: String,
-    /// TOML, without the brackets.
+    /// The elements of a TOML array, without the brackets.
     pub(super) seeds: String,
     pub(super) http: String,
     pub(super) resolver: String,
     pub(super) agent_check: String,
-    /// Its name in HAProxy.
+    /// The node's server name in HAProxy.
     pub(super) balanced_as: String,
-    /// Where it is not in the environment, as a cloud puts it there.
+    /// The instance ID, unless a cloud provides it through the environment.
     pub(super) instance: Option<String>,
-    /// It serves browsers, too.
+    /// Whether the node also serves browsers.
     pub(super) web: bool,
-    /// Where recordings go. A disk of a few megabytes will do.
+    /// The recording directory. The free space threshold is set so low that a few megabytes are enough.
     pub(super) disk: Option<String>,
 }
 
-/// What `docs/ref/config.md` describes. What is not set has its default.
+/// Renders an agent's configuration file (see `docs/ref/config.md`).
 pub(super) fn agent_config(fields: &Fields, shared: &Shared) -> String {
     let registry = shared.redis.as_ref().map(|url| format!("[registry]\nurl = \"{url}\"\n")).unwrap_or_default();
     let backends = match fields.role {
@@ -308,12 +311,14 @@ pub(super) fn worker_token(token: &str) -> String {
     format!("worker-{token}")
 }
 
-/// The fleet's own credential at every server (`docs/ref/config.md`, `[cluster]`).
+/// Returns the credential with which nodes authenticate to every media server (see `[cluster]` in
+/// `docs/ref/config.md`).
 pub(super) fn fleet_credential(cluster_key: &[u8; 32]) -> Credential {
     Credential::new("fleet", derived(cluster_key, "mtxfleet fleet password v1", 16))
 }
 
-/// What agents derive from the cluster key: the first bytes of HMAC-SHA256 over a label, in hexadecimal.
+/// Derives a secret from the cluster key as the agents do: the first `bytes` of an HMAC-SHA256 of the label, in
+/// hexadecimal.
 pub(super) fn derived(cluster_key: &[u8; 32], label: &str, bytes: usize) -> String {
     let mut mac = Hmac::<Sha256>::new_from_slice(cluster_key).expect("HMAC takes keys of any length");
     mac.update(label.as_bytes());

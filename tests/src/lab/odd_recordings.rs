@@ -1,5 +1,5 @@
-//! An agent whose recordings are odd: a proxy in front of a real one, for `GET /v1/recordings` and `/v1/playback`, whether it is
-//! asked for segment files or by time.
+//! An HTTP proxy in front of an agent's `/v1/recordings` and `/v1/playback` routes. It simulates a skewed clock, a slow
+//! download, or an older agent that serves recordings only by time range.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
@@ -21,18 +21,18 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// What is odd about them.
+/// The faults that the proxy injects.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Oddness {
-    /// The recording node's clock is ahead by so much; milliseconds.
+    /// How far the recording node's clock is ahead, in milliseconds.
     pub clock_ahead_ms: i64,
-    /// Bytes of a recording in a second; `None` for as many as come.
+    /// The download rate limit in bytes per second, or `None` for no limit.
     pub trickle: Option<NonZeroU32>,
-    /// It reads no files, as agents did that are older, and knows recordings by time only.
+    /// Whether to behave like an older agent, which serves recordings only by time range and not as segment files.
     pub by_time: bool,
 }
 
-/// Serves while it lives.
+/// The running proxy. Dropping it stops it.
 #[derive(Debug)]
 pub struct OddRecordings {
     address: SocketAddr,
@@ -47,15 +47,16 @@ struct Proxy {
     http: reqwest::Client,
 }
 
-/// From the name of MediaMTX's box `mtxi` to the time in it: version, run, number and the run's own time lie between.
+/// The offset of the NTP time from the name of MediaMTX's `mtxi` box. The version, stream ID, segment number and DTS
+/// come before it.
 const TO_NTP: usize = 40;
 
-/// Bytes of a recording that trickles are passed on this often.
+/// How often a rate-limited download sends more bytes.
 const PIECES: Duration = Duration::from_millis(50);
 
 impl OddRecordings {
     /// # Errors
-    /// When no port can be bound.
+    /// Fails if no port can be bound.
     pub async fn start(agent: String, token: String, oddness: Oddness) -> Result<Self> {
         let proxy = Arc::new(Proxy { agent, token, oddness, http: reqwest::Client::new() });
         let routes = Router::new()
@@ -64,7 +65,7 @@ impl OddRecordings {
             .with_state(proxy);
         let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
         let address = listener.local_addr()?;
-        // It ends with the task only.
+        // The server runs until the task is aborted.
         let task = tokio::spawn(async move { drop(axum::serve(listener, routes).await) });
         Ok(Self { address, task })
     }
@@ -86,7 +87,7 @@ impl Proxy {
         time.0 = time.0.saturating_add_signed(self.oddness.clock_ahead_ms);
     }
 
-    /// The file's head says when it began, in nanoseconds since 1970.
+    /// Shifts the start time in a segment file's header, which is in nanoseconds since the Unix epoch.
     fn shift_head(&self, file: &mut [u8]) {
         let Some(name) = file.windows(4).position(|window| window == b"mtxi") else { return };
         if let Some(ntp) = file.get_mut(name + TO_NTP..).and_then(|rest| rest.first_chunk_mut()) {
@@ -94,7 +95,7 @@ impl Proxy {
         }
     }
 
-    /// The same question by the true clock.
+    /// Forwards a request to the agent, with its start time converted back to the real clock.
     async fn ask(
         &self,
         what: &str,
@@ -120,7 +121,7 @@ async fn list(
     Query(mut query): Asked,
 ) -> Result<Response, StatusCode> {
     if proxy.oddness.by_time {
-        // Agents of before do not know it.
+        // Older agents ignore this parameter.
         query.retain(|(name, _)| name != "ago");
     }
     let answer = proxy.ask("recordings", &stream, query).await?;
@@ -156,7 +157,7 @@ async fn playback(
     proxy.shift_head(&mut head);
     let pieces = futures::stream::iter([Ok(head.freeze())]).chain(answer.bytes_stream());
     let Some(rate) = proxy.oddness.trickle else { return Ok(Body::from_stream(pieces).into_response()) };
-    // By the clock, and not by pauses: on a busy machine these are longer than said.
+    // Pace by elapsed time rather than by fixed sleeps, which last longer than requested on a busy machine.
     let (began, rate) = (Instant::now(), f64::from(rate.get()));
     let slow =
         futures::stream::unfold((Box::pin(pieces), Bytes::new(), 0), move |(mut pieces, mut rest, given)| async move {

@@ -1,4 +1,4 @@
-//! The command line as an operator uses it: what `mtxfleet streams` and its like print.
+//! Runs the `mtxfleet` command line as an operator would, and parses the tables that it prints.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,13 +8,14 @@ use anyhow::{Context as _, Result, ensure};
 use super::programs;
 use super::wait::PATIENCE;
 
-/// A drain that is waited for takes that long at most.
+/// Long enough for a command that waits for a drain.
 const ENDS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Runs `mtxfleet` as an operator does who has the agents' token; gives whether it ended well, and all that it printed.
+/// Runs `mtxfleet` with the admin token. Returns whether it succeeded, and its standard output followed by its standard
+/// error.
 ///
 /// # Errors
-/// When it cannot be run, or does not end.
+/// Fails if the command cannot be started or times out.
 pub async fn mtxfleet(token: &str, args: &[&str]) -> Result<(bool, String)> {
     let mut run = tokio::process::Command::new(programs::of_workspace("mtxfleet")?);
     let run = run.args(args).env("MTXFLEET_TOKEN", token).kill_on_drop(true).output();
@@ -27,15 +28,15 @@ pub async fn mtxfleet(token: &str, args: &[&str]) -> Result<(bool, String)> {
 #[derive(Debug)]
 pub struct Listing {
     pub text: String,
-    /// Cells by the heading of their column.
+    /// Each row maps column headings to cells.
     pub rows: Vec<BTreeMap<String, String>>,
 }
 
 impl Listing {
-    /// What `mtxfleet SUBCOMMAND` prints of the fleet, as the agent at `url` knows it.
+    /// Runs `mtxfleet SUBCOMMAND` against the agent at `url` and parses its table.
     ///
     /// # Errors
-    /// When it fails, does not end, or its rows do not fit their heading.
+    /// Fails if the command fails or times out, or a row has more cells than the heading.
     pub async fn of(subcommand: &str, url: &str) -> Result<Self> {
         let mut run = tokio::process::Command::new(programs::of_workspace("mtxfleet")?);
         let run = run.args([subcommand, "--agent", url]).kill_on_drop(true).output();
@@ -49,22 +50,22 @@ impl Listing {
             line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).map(str::to_owned).collect()
         };
         let mut lines = text.lines().map(cells);
-        let heading = lines.next().context("it printed nothing")?;
+        let heading = lines.next().context("the command printed nothing")?;
         let mut rows = Vec::new();
-        // A line for itself under the table says what is not in it.
+        // A line with a single cell is a note below the table.
         for mut row in lines.take_while(|row| row.len() > 1) {
-            ensure!(row.len() <= heading.len(), "a row does not fit its heading:\n{text}");
-            // What the last columns have to say may be nothing.
+            ensure!(row.len() <= heading.len(), "a row has more cells than the heading:\n{text}");
+            // The last cells of a row may be empty.
             row.resize(heading.len(), String::new());
             rows.push(heading.iter().cloned().zip(row).collect());
         }
         Ok(Self { rows, text })
     }
 
-    /// The one row that has this in that column.
+    /// Returns the row whose `column` equals `cell`.
     ///
     /// # Errors
-    /// When there is none, or more than one.
+    /// Fails unless exactly one row matches.
     pub fn row(&self, column: &str, cell: &str) -> Result<&BTreeMap<String, String>> {
         let mut found = self.rows.iter().filter(|row| row.get(column).is_some_and(|found| found == cell));
         let row = found.next().with_context(|| format!("no row has {cell} under {column}:\n{}", self.text))?;

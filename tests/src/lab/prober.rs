@@ -1,4 +1,4 @@
-//! New connections through the load balancer, all the time, to see when a node gets none any more.
+//! Continuously opens connections through the load balancer, to measure when a node stops receiving new ones.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -12,13 +12,13 @@ use tokio::task::JoinHandle;
 
 use super::balancer::{Balancer, Statistics};
 
-/// Between two connections; bounds how exactly the last one is known.
+/// The pause between connections, which limits the precision of the measurement.
 const PROBE_EVERY: Duration = Duration::from_millis(20);
 
-/// Paths asked for, one after the other: the balancer's hash spreads them over all servers.
+/// The number of different paths requested, so that the balancer's hash spreads the probes over all servers.
 const PATHS: u32 = 97;
 
-/// Connects again and again, and notes when a new connection was given to one node.
+/// Opens connections in a loop and records when one was last routed to a given node.
 #[derive(Debug)]
 pub struct Prober {
     last_given: watch::Receiver<Option<Instant>>,
@@ -26,13 +26,13 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// Starts; looks for connections given to `node`.
+    /// Starts probing through the test cluster's HAProxy, and watches `node`.
     #[must_use]
     pub fn start(balancer: &Balancer, node: &NodeId) -> Self {
         Self::start_at(balancer.live, balancer.statistics(), node)
     }
 
-    /// The same at another balancer.
+    /// Like [`Self::start`], for the balancer at `live`.
     #[must_use]
     pub fn start_at(live: SocketAddr, statistics: Statistics, node: &NodeId) -> Self {
         let (given, last_given) = watch::channel(None);
@@ -40,23 +40,23 @@ impl Prober {
         Self { last_given, task }
     }
 
-    /// Waits until the node has been given a connection, so that its being given none means something.
+    /// Waits until a connection has been routed to the node, which shows that the probes can reach it.
     ///
     /// # Errors
-    /// When it is given none in `bound`.
+    /// Fails if that does not happen within `timeout`.
     pub async fn wait_given(&mut self, bound: Duration) -> Result<()> {
         let given = self.last_given.wait_for(Option::is_some);
-        tokio::time::timeout(bound, given).await.context("the node is given no connection")??;
+        tokio::time::timeout(bound, given).await.context("no connection was routed to the node")??;
         Ok(())
     }
 
-    /// When the last connection that the node was given was opened.
+    /// Stops probing and returns when the last connection routed to the node was opened.
     ///
     /// # Errors
-    /// When probing broke off, so that nothing can be said.
+    /// Fails if probing ended early, which makes the result unreliable.
     pub async fn stop(self) -> Result<Option<Instant>> {
         if self.task.is_finished() {
-            self.task.await?.context("the prober broke off")?;
+            self.task.await?.context("the prober failed")?;
         } else {
             self.task.abort();
         }
@@ -73,7 +73,7 @@ async fn probe(
     let mut total = statistics.server(Role::Distribution, &node).await?.total;
     for number in (0..PATHS).cycle() {
         let opened = Instant::now();
-        // While a server goes, the balancer may refuse a connection; only those given to the node matter.
+        // The balancer may refuse a connection while a server is leaving. Only the node's connection count matters.
         let _ = tokio::time::timeout(Duration::from_secs(2), options(live, number)).await;
         let now = statistics.server(Role::Distribution, &node).await?.total;
         if now > total {
@@ -85,7 +85,7 @@ async fn probe(
     Ok(())
 }
 
-/// One request and its answer (RFC 2326, 10.1); then the connection is closed.
+/// Sends one OPTIONS request (RFC 2326, section 10.1), reads the response and closes the connection.
 async fn options(live: SocketAddr, number: u32) -> std::io::Result<()> {
     let mut stream = TcpStream::connect(live).await?;
     let request = format!("OPTIONS rtsp://{live}/probe-{number} RTSP/1.0\r\nCSeq: 1\r\n\r\n");

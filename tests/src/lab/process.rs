@@ -1,8 +1,8 @@
-//! Child processes that never outlive this one.
+//! Starts child processes that cannot outlive the test process.
 //!
-//! Every child asks the kernel to be killed when its parent goes (`PR_SET_PDEATHSIG`), so nothing is left behind even
-//! when this process is killed with SIGKILL. The kernel means the *thread* that forked by "parent", and test threads
-//! end with their test, so all children are started by one thread that lives as long as the process does.
+//! Each child uses `PR_SET_PDEATHSIG`, so the kernel kills it even if the test process dies from SIGKILL. The kernel
+//! sends that signal when the forking *thread* exits, and test threads exit with their test. All children are therefore
+//! started by one thread that lives as long as the process.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -14,21 +14,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 
-/// How long a part may take to end after SIGTERM before it is killed.
+/// How long a process may take to exit after SIGTERM before it is killed.
 const STOP_WITHIN: Duration = Duration::from_secs(3);
 
-/// What is shown of a part's log when it dies or is waited for in vain.
+/// How much of a process's log is included in error messages.
 const LOG_TAIL_BYTES: u64 = 3_000;
 
-/// How to start a part, kept for starting it again.
+/// The command line and environment of a process, kept so that it can be restarted.
 #[derive(Debug, Clone)]
 pub struct Recipe {
-    /// What the part is called in messages, and its log file.
+    /// The name used in messages and for the log file.
     pub name: String,
     pub program: PathBuf,
     pub args: Vec<String>,
     pub env: Vec<(String, String)>,
-    /// Where it runs (`None`: where this process does).
+    /// The working directory. `None` inherits it from this process.
     pub folder: Option<PathBuf>,
 }
 
@@ -50,23 +50,23 @@ impl Recipe {
         self
     }
 
-    /// `program` is then to have its whole path.
+    /// Sets the working directory. `program` must then be an absolute path.
     #[must_use]
     pub fn within(mut self, folder: &Path) -> Self {
         self.folder = Some(folder.to_owned());
         self
     }
 
-    /// Where it says what it does.
+    /// Returns the path of the process's log file.
     #[must_use]
     pub fn log_in(&self, log_dir: &Path) -> PathBuf {
         log_dir.join(format!("{}.log", self.name))
     }
 
-    /// Starts the part; what it prints is appended to `NAME.log` in `log_dir`.
+    /// Starts the process and appends its output to `NAME.log` in `log_dir`.
     ///
     /// # Errors
-    /// When the log cannot be opened or the program not be run.
+    /// Fails if the log cannot be opened or the program cannot be started.
     pub fn start(self, log_dir: &Path) -> Result<Process> {
         let log = self.log_in(log_dir);
         let child = spawn(&self, &log)?;
@@ -74,7 +74,7 @@ impl Recipe {
     }
 }
 
-/// A part of the lab that is a process of its own. Dropping it stops it.
+/// A child process of the test cluster. Dropping it stops the process.
 #[derive(Debug)]
 pub struct Process {
     recipe: Recipe,
@@ -83,13 +83,14 @@ pub struct Process {
     ended: Option<ExitStatus>,
 }
 
-/// User and system time of a process so far: fields 14 and 15 of proc(5)'s `stat`, in hundredths of a second (USER_HZ).
+/// Returns the user and system CPU time of a process. These are fields 14 and 15 of `stat` in proc(5), in hundredths of
+/// a second (USER_HZ).
 ///
 /// # Errors
-/// When the process is gone.
+/// Fails if the process no longer exists.
 pub fn cpu_seconds(pid: u32) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let (_, rest) = stat.rsplit_once(") ").context("an odd stat")?;
+    let (_, rest) = stat.rsplit_once(") ").context("malformed stat file")?;
     let fields: Vec<&str> = rest.split(' ').collect();
     let ticks: u64 = fields[11].parse::<u64>()? + fields[12].parse::<u64>()?;
     Ok(ticks as f64 / 100.0)
@@ -106,7 +107,7 @@ impl Process {
         self.child.id()
     }
 
-    /// How it ended; `None` while it runs.
+    /// Returns the exit status, or `None` while the process is running.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {
             self.ended = self.child.try_wait().ok().flatten();
@@ -115,30 +116,30 @@ impl Process {
     }
 
     /// # Errors
-    /// When it has ended; the message holds the end of its log.
+    /// Fails if the process has exited. The error includes the end of its log.
     pub fn check_alive(&mut self) -> Result<()> {
         match self.ended() {
             None => Ok(()),
-            Some(status) => bail!("{} ended ({}); its log ends:\n{}", self.name(), describe(status), self.log_tail()),
+            Some(status) => bail!("{} exited ({}); last lines of its log:\n{}", self.name(), describe(status), self.log_tail()),
         }
     }
 
-    /// Sends a signal. Does nothing when the process has ended: its pid may be somebody else's by now.
+    /// Sends a signal, unless the process has exited and its PID may have been reused.
     pub fn signal(&mut self, signal: libc::c_int) {
         if self.ended().is_none() {
             #[allow(unsafe_code, reason = "kill(2) has no safe wrapper in std; the pid is a child not waited for yet")]
-            // SAFETY: takes two integers, touches no memory.
+            // SAFETY: kill takes two integers and accesses no memory.
             let _ = unsafe { libc::kill(self.child.id().cast_signed(), signal) };
         }
     }
 
-    /// SIGKILL, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.signal(libc::SIGKILL);
         self.wait_ended(STOP_WITHIN);
     }
 
-    /// Stands still from now on, as a machine that hangs: connections stay open and nothing answers.
+    /// Suspends the process to simulate a hung machine. Its connections stay open, but it does not respond.
     pub fn freeze(&mut self) {
         self.signal(libc::SIGSTOP);
     }
@@ -147,20 +148,20 @@ impl Process {
         self.signal(libc::SIGCONT);
     }
 
-    /// SIGTERM, a bounded wait, then SIGKILL.
+    /// Sends SIGTERM, and then SIGKILL if the process does not exit in time.
     pub fn stop(&mut self) {
         self.signal(libc::SIGTERM);
-        // A frozen process does not see SIGTERM before it goes on.
+        // A suspended process handles SIGTERM only after it resumes.
         self.signal(libc::SIGCONT);
         if !self.wait_ended(STOP_WITHIN) {
             self.kill();
         }
     }
 
-    /// Stops it if it runs, and starts it again with the same arguments.
+    /// Stops the process if it is running, and starts it again with the same arguments.
     ///
     /// # Errors
-    /// As [`Recipe::start`].
+    /// See [`ProcessSpec::start`].
     pub fn restart(&mut self) -> Result<()> {
         self.stop();
         self.child = spawn(&self.recipe, &self.log)?;
@@ -168,7 +169,7 @@ impl Process {
         Ok(())
     }
 
-    /// The last lines that it printed.
+    /// Returns the last lines of the process's output.
     #[must_use]
     pub fn log_tail(&self) -> String {
         tail(&self.log)
@@ -179,7 +180,7 @@ impl Process {
         &self.log
     }
 
-    /// False when it still runs after `bound`.
+    /// Waits for the process to exit. Returns `false` if it is still running after `timeout`.
     fn wait_ended(&mut self, bound: Duration) -> bool {
         let deadline = Instant::now() + bound;
         while self.ended().is_none() {
@@ -205,7 +206,7 @@ fn describe(status: ExitStatus) -> String {
     }
 }
 
-/// The last lines of a log.
+/// Returns the last lines of a log file.
 pub(super) fn tail(path: &Path) -> String {
     read_tail(path).unwrap_or_else(|error| format!("(no log: {error})"))
 }
@@ -228,7 +229,7 @@ fn spawn(recipe: &Recipe, log: &Path) -> Result<Child> {
         .stdin(Stdio::null())
         .stdout(out.try_clone()?)
         .stderr(out)
-        // Ctrl-C is for the demo, which then stops its parts in order.
+        // Keep Ctrl-C away from the children, so that the demo can stop them in order.
         .process_group(0);
     command.current_dir(recipe.folder.as_deref().unwrap_or(Path::new(".")));
     die_with_parent(&mut command);
@@ -244,11 +245,11 @@ fn die_with_parent(command: &mut Command) {
             if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) != 0 {
                 return Err(std::io::Error::last_os_error());
             }
-            // The parent may have died before the request was made.
+            // The parent may have died before the prctl call.
             if libc::getppid().cast_unsigned() != parent {
                 libc::_exit(1);
             }
-            // A shell lets what it starts in the background ignore Ctrl-C, and children inherit that.
+            // Shells make background jobs ignore SIGINT, and children would inherit that.
             if libc::signal(libc::SIGINT, libc::SIG_DFL) == libc::SIG_ERR {
                 return Err(std::io::Error::last_os_error());
             }
@@ -259,7 +260,7 @@ fn die_with_parent(command: &mut Command) {
 
 type Job = (Command, mpsc::Sender<std::io::Result<Child>>);
 
-/// The one thread that forks.
+/// A handle to the thread that forks all children.
 struct Spawner(Mutex<mpsc::Sender<Job>>);
 
 fn spawner() -> &'static Spawner {
@@ -269,7 +270,7 @@ fn spawner() -> &'static Spawner {
         std::thread::Builder::new()
             .name("lab-spawner".to_owned())
             .spawn(move || {
-                // Ends only with the process: the sender is in a static.
+                // This loop never ends, because the sender is stored in a static.
                 for (mut command, done) in todo {
                     let _ = done.send(command.spawn());
                 }

@@ -1,16 +1,16 @@
-//! Finds the programs that the lab starts.
+//! Locates the programs that the test cluster runs.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 
-/// Where Debian keeps what is not in everybody's `PATH` (haproxy).
+/// Debian installs haproxy in a directory that is not on an ordinary user's `PATH`.
 const ALSO_IN: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/sbin"];
 
-/// A program of the system.
+/// Finds an installed program.
 ///
 /// # Errors
-/// When it is not installed; says how to install it.
+/// Fails if the program is not installed. The error says how to install it.
 pub fn find(name: &str) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)
@@ -20,18 +20,18 @@ pub fn find(name: &str) -> Result<PathBuf> {
         .with_context(|| format!("{name} is not installed; run tests/setup/install-missing.sh"))
 }
 
-/// The `mtxfleet` that is tested, where it is not the one that was built with the tests: `make release-test` sets it.
+/// This environment variable selects the `mtxfleet` binary to test. `make release-test` sets it.
 const TESTED: &str = "MTXFLEET_BIN";
 
-/// A program of this workspace, beside the one that runs (tests run in `deps/` below it).
+/// Finds a binary of this workspace next to the running executable, or one level up because tests run from `deps/`.
 ///
 /// # Errors
-/// When it is not built; says how to build it.
+/// Fails if the binary has not been built. The error says how to build it.
 pub fn of_workspace(name: &str) -> Result<PathBuf> {
     if let Some(tested) = std::env::var_os(TESTED).filter(|_| name == "mtxfleet") {
         return Ok(tested.into());
     }
-    let here = std::env::current_exe().context("cannot tell where this program is")?;
+    let here = std::env::current_exe().context("cannot determine the path of the running executable")?;
     let folders = here.ancestors().skip(1).take(2);
     for candidate in folders.map(|folder| folder.join(name)) {
         if candidate.is_file() {
@@ -40,7 +40,7 @@ pub fn of_workspace(name: &str) -> Result<PathBuf> {
     }
     let release = if is_release(&here) { " --release" } else { "" };
     bail!(
-        "{name} is not built beside {}; run: cargo build{release} -p mtxfleet -p mtxfleet-tests --bins",
+        "{name} was not found next to {}; run: cargo build{release} -p mtxfleet -p mtxfleet-tests --bins",
         here.display()
     )
 }

@@ -1,8 +1,8 @@
-//! Cameras that are pulled. As at real cameras, each connection to one gets sequence numbers, timestamps and an SSRC of
-//! its own, so nothing but content tells that two connections bring the same frames.
+//! Test cameras that the fleet pulls. Like a real camera, each gives every connection its own sequence numbers,
+//! timestamps and SSRC, so only the content shows that two connections carry the same frames.
 //!
 //! ```text
-//! ffmpeg --> stand-in server <-- renumbering, connection by connection <-- ingestion nodes
+//! ffmpeg --> mock server <-- proxy that renumbers each connection <-- ingestion nodes
 //! ```
 
 use std::net::SocketAddr;
@@ -25,13 +25,13 @@ use super::programs;
 use super::wait::{PATIENCE, wait_for};
 use crate::server_binary;
 
-/// A header block or a packet that is longer is no RTSP.
+/// The maximum size of an RTSP message or interleaved packet in bytes.
 const LONGEST: usize = 1 << 20;
 
-/// A camera that waits to be pulled. Dropping it stops it.
+/// A camera that serves RTSP. Dropping it stops it.
 #[derive(Debug)]
 pub struct PulledCamera {
-    /// Its path, and what it is to be called in the fleet.
+    /// The camera's path, which is also its stream name in the fleet.
     pub name: String,
     pub kind: CameraKind,
     at: SocketAddr,
@@ -41,10 +41,10 @@ pub struct PulledCamera {
 }
 
 impl PulledCamera {
-    /// Starts it, and waits until it delivers.
+    /// Starts the camera and waits until it is streaming.
     ///
     /// # Errors
-    /// When a part of it does not come up.
+    /// Fails if ffmpeg or the mock server does not start.
     pub async fn start(name: &str, kind: CameraKind, dir: &Path, logs: &Path) -> Result<Self> {
         let mut loopback = Loopback::next();
         let dir = dir.join(format!("camera-{name}"));
@@ -74,7 +74,7 @@ impl PulledCamera {
     }
 
     /// # Errors
-    /// When it has ended.
+    /// Fails if the camera's ffmpeg has exited.
     pub fn check_alive(&mut self) -> Result<()> {
         self.sender.process.check_alive()
     }
@@ -86,26 +86,26 @@ impl Drop for PulledCamera {
     }
 }
 
-/// Publishes a camera's pictures to the fleet, as a camera would that publishes by itself: it connects again whenever it
-/// is cut off, and what it films meanwhile nobody gets.
+/// Publishes a [`PulledCamera`]'s stream to the fleet. Like a real publishing camera, it reconnects after a disconnect,
+/// and the frames in between are lost.
 #[derive(Debug)]
 pub struct Publisher {
     supervision: JoinHandle<()>,
 }
 
 impl Publisher {
-    /// To `rtsp://TO/NAME`.
+    /// Publishes to `rtsp://TO/NAME`.
     ///
     /// # Errors
-    /// When ffmpeg is not there or cannot be run.
+    /// Fails if ffmpeg is not installed or cannot be started.
     pub fn start(camera: &PulledCamera, to: SocketAddr, logs: &Path) -> Result<Self> {
         Self::publish(camera, &["-f", "rtsp", "-rtsp_transport", "tcp", &format!("rtsp://{to}/{}", camera.name)], logs)
     }
 
-    /// To `rtmp://TO/NAME`.
+    /// Publishes to `rtmp://TO/NAME`.
     ///
     /// # Errors
-    /// When ffmpeg is not there or cannot be run.
+    /// Fails if ffmpeg is not installed or cannot be started.
     pub fn by_rtmp(camera: &PulledCamera, to: SocketAddr, logs: &Path) -> Result<Self> {
         Self::publish(camera, &["-f", "flv", &format!("rtmp://{to}/{}", camera.name)], logs)
     }
@@ -140,14 +140,14 @@ async fn serve(listener: TcpListener, server: SocketAddr) {
     loop {
         match listener.accept().await {
             Ok((client, _)) => _ = connections.spawn(pass_on(client, server)),
-            // Too many open files, at most: it passes.
+            // The likely cause is too many open files, which is temporary.
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
         while connections.try_join_next().is_some() {}
     }
 }
 
-/// Until either side closes.
+/// Proxies one connection, renumbering the server's packets, until either side closes.
 async fn pass_on(client: TcpStream, server: SocketAddr) {
     let Ok(server) = TcpStream::connect(server).await else { return };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
@@ -170,7 +170,7 @@ async fn pass_on(client: TcpStream, server: SocketAddr) {
     }
 }
 
-/// What is added to the numbers of a connection; each track has its own.
+/// The random offsets added to a connection's RTP header fields. Each track gets different offsets.
 struct Offsets(uuid::Uuid);
 
 impl Offsets {
@@ -178,7 +178,7 @@ impl Offsets {
         Self(uuid::Uuid::new_v4())
     }
 
-    /// For sequence number, timestamp and SSRC of the track on this interleaved channel.
+    /// Returns the offsets for the sequence number, timestamp and SSRC of the track on this interleaved channel.
     fn of(&self, channel: u8) -> (u16, u32, u32) {
         let (high, low) = self.0.as_u64_pair();
         let mixed = (high ^ low.rotate_left(u32::from(channel / 2) * 7 + 1)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -186,7 +186,7 @@ impl Offsets {
     }
 }
 
-/// Takes the next whole message of the server, renumbered; `None` when it has not come whole yet.
+/// Removes the server's next message from the buffer and renumbers it. Returns `None` if the message is incomplete.
 fn next_message(buffer: &mut BytesMut, offsets: &Offsets) -> Option<Vec<u8>> {
     if buffer.first() == Some(&b'$') {
         let length = 4 + usize::from(u16::from_be_bytes([*buffer.get(2)?, *buffer.get(3)?]));
@@ -210,14 +210,14 @@ fn next_message(buffer: &mut BytesMut, offsets: &Offsets) -> Option<Vec<u8>> {
         .unwrap_or(0);
     let body = buffer.get(head..head + length_of_body)?.to_vec();
     buffer.advance(head + length_of_body);
-    // What says the numbers that the server uses is left out; cameras may.
+    // Drop RTP-Info and the SSRC, which would reveal the original numbers. Both are optional for cameras.
     let kept = text.split_inclusive("\r\n").filter(|line| !line.to_ascii_lowercase().starts_with("rtp-info:"));
     let mut message: Vec<u8> = kept.map(without_ssrc).collect::<String>().into_bytes();
     message.extend(body);
     Some(message)
 }
 
-/// A `Transport` line without `;ssrc=01234567`.
+/// Removes `;ssrc=01234567` from a `Transport` header line.
 fn without_ssrc(line: &str) -> String {
     match line.split_once(";ssrc=") {
         Some((before, rest)) => format!("{before}{}", rest.trim_start_matches(|c: char| c.is_ascii_hexdigit())),
@@ -225,7 +225,7 @@ fn without_ssrc(line: &str) -> String {
     }
 }
 
-/// RFC 3550 section 5.1.
+/// Adds the offsets to an RTP header (RFC 3550, section 5.1).
 fn renumber_rtp(packet: &mut [u8], (sequence, timestamp, ssrc): (u16, u32, u32)) {
     if packet.len() < 12 {
         return;
@@ -236,7 +236,8 @@ fn renumber_rtp(packet: &mut [u8], (sequence, timestamp, ssrc): (u16, u32, u32))
     add(&mut packet[8..12], ssrc);
 }
 
-/// RFC 3550 section 6: every packet of a compound names its SSRC; a sender report also has the time of its track.
+/// Adds the offsets to the SSRC of each packet in an RTCP compound packet, and to a sender report's RTP timestamp (RFC
+/// 3550, section 6).
 fn renumber_rtcp(mut packet: &mut [u8], (_, timestamp, ssrc): (u16, u32, u32)) {
     const SENDER_REPORT: u8 = 200;
     while packet.len() >= 8 {
@@ -271,7 +272,7 @@ mod tests {
         let mut buffer = BytesMut::from([answer, rtp.clone()].concat().as_slice());
         let whole = buffer.len();
         let mut cut = buffer.split_to(20);
-        assert_eq!(next_message(&mut cut, &offsets), None, "not whole yet");
+        assert_eq!(next_message(&mut cut, &offsets), None, "the message is incomplete");
         cut.unsplit(buffer);
         let mut buffer = cut;
         assert_eq!(buffer.len(), whole);

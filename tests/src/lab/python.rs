@@ -1,4 +1,4 @@
-//! Python programs, in a virtual environment that holds what they need and nothing else.
+//! Runs Python programs in a fresh virtual environment that contains only the packages they need.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,23 +9,24 @@ use tokio::process::Command;
 use super::process::{Process, Recipe};
 use super::{CLUSTER, Lab, programs};
 
-/// Path of the built wheel; `make release-test` and `make bench` set it.
+/// This environment variable holds the path of the built wheel. `make release-test` and `make bench` set it.
 pub const WHEEL: &str = "MTXFLEET_WHEEL";
 
-/// PyAV and numpy are some 60 MB, and from git the package is built first: minutes, more where others build.
+/// PyAV and numpy are about 60 MB, and installing from git builds the package first. That takes minutes, or longer on a
+/// busy machine.
 const INSTALL_WITHIN: Duration = Duration::from_secs(1200);
 
-/// A virtual environment of its own.
+/// A Python virtual environment.
 #[derive(Debug)]
 pub struct Python {
     program: PathBuf,
 }
 
 impl Python {
-    /// Installs packages (names for PyPI, or paths of wheels) into a new virtual environment in `folder`.
+    /// Creates a virtual environment in `directory` and installs packages, given as PyPI names or wheel paths.
     ///
     /// # Errors
-    /// When they cannot be installed; the message holds what pip said.
+    /// Fails if the installation fails. The error includes pip's output.
     pub async fn install(packages: &[&str], folder: &Path) -> Result<Self> {
         let venv = folder.join("venv");
         run(Command::new(programs::find("python3")?).args(["-m", "venv"]).arg(&venv)).await?;
@@ -34,16 +35,16 @@ impl Python {
         Ok(Self { program: venv.join("bin/python") })
     }
 
-    /// How to start a script with some arguments.
+    /// Returns the command that runs a script with these arguments.
     #[must_use]
     pub fn recipe(&self, name: &str, script: &Path, args: &[&str]) -> Recipe {
         Recipe::new(name, self.program.clone()).args([script.display().to_string()]).args(args.iter().copied())
     }
 
-    /// Starts a script as a worker of the lab's fleet. Its standard output is in the log.
+    /// Starts a script as a worker of the test cluster. Its output goes to its log file.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the script cannot be started.
     pub fn worker(&self, lab: &Lab, name: &str, script: &Path, args: &[&str]) -> Result<Process> {
         let url = format!("rtsp://{}", lab.balancer.live);
         let agents: Vec<String> = lab.nodes.iter().map(|node| node.agent.url()).collect();
@@ -59,18 +60,18 @@ impl Python {
         recipe.start(&lab.logs())
     }
 
-    /// Runs a script to its end and gives what it printed.
+    /// Runs Python code to completion and returns its standard output.
     ///
     /// # Errors
-    /// When it fails, with what it said.
+    /// Fails if the code fails. The error includes its output.
     pub async fn script(&self, text: &str) -> Result<String> {
         run(Command::new(&self.program).args(["-c", text])).await
     }
 
-    /// Runs a program that a package brings (`mypy`), to its end, in a folder, and gives what it printed.
+    /// Runs an installed program, such as `mypy`, in `directory` and returns its standard output.
     ///
     /// # Errors
-    /// When it fails, with what it printed and said.
+    /// Fails if the program fails. The error includes its output.
     pub async fn run(&self, program: &str, args: &[&str], folder: &Path) -> Result<String> {
         run(Command::new(self.program.with_file_name(program)).args(args).current_dir(folder)).await
     }

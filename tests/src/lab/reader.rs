@@ -1,4 +1,5 @@
-//! Readers beside the workers: what the camera sent (ground truth), and what a reader without the stitch gets.
+//! A plain RTSP reader that reconnects. Tests use it to record what a camera sent, and to show what a reader without
+//! the worker library receives.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,22 +13,24 @@ use super::wait::wait_for;
 use crate::compare::Arrival;
 use crate::plain_reader::PlainReader;
 
-/// Between two attempts: "at once", but no busy loop while a server refuses.
+/// Short enough to count as an immediate reconnect, but avoids a busy loop while a server refuses connections.
 const RECONNECT_AFTER: Duration = Duration::from_millis(50);
 
-/// Only for what the camera never sent is waited so long.
+/// How long the reference reader waits to catch up. It expires only if another reader has frames that the camera never
+/// sent.
 const LEVEL_WITHIN: Duration = Duration::from_secs(15);
 
-/// A still scene repeats a picture, but not so many in a row.
+/// How many final frames of each reader must be found. A static scene can repeat a frame, but not this many in a row.
 const LAST_FRAMES: usize = 5;
 
-/// A plain RTSP reader that connects again, to the same URL and at once, whenever it is cut off. It joins nothing.
+/// A plain RTSP reader that immediately reconnects to the same URL whenever it is disconnected. It does not stitch its
+/// connections.
 ///
-/// It is the demo's control, its ground truth (at the ingestion node, where nothing cuts it off) and its viewers.
+/// The demo uses it for viewers, for control readers, and for the reference recording at the ingestion node.
 #[derive(Debug)]
 pub struct ReconnectingReader {
     past: Arc<Mutex<Past>>,
-    /// A frame has come over the connection that is open now.
+    /// Whether the current connection has delivered a frame.
     receives: Arc<AtomicBool>,
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
@@ -39,24 +42,24 @@ struct Past {
     undecodable: u64,
     /// Why each connection ended.
     ends: Vec<String>,
-    /// The connection that is open now.
+    /// The current connection.
     open: Option<Arc<PlainReader>>,
 }
 
-/// What a [`ReconnectingReader`] saw.
+/// Everything that a [`ReconnectingReader`] received.
 #[derive(Debug)]
 pub struct Recording {
     pub arrivals: Vec<Arrival>,
-    /// Of these, frames between a reconnection and the next keyframe, which no decoder can show.
+    /// How many of the frames arrived between a reconnect and the next keyframe, and so cannot be decoded.
     pub undecodable: u64,
-    /// Why each connection but the last ended.
+    /// Why each connection except the last ended.
     pub ends: Vec<String>,
     /// When reading was stopped.
     pub ended: Instant,
 }
 
 impl ReconnectingReader {
-    /// Starts to read `url`. Needs a tokio runtime.
+    /// Starts reading `url`. Must be called within a tokio runtime.
     #[must_use]
     pub fn start(url: &str) -> Self {
         let past = Arc::<Mutex<Past>>::default();
@@ -66,19 +69,19 @@ impl ReconnectingReader {
         Self { past, receives, stop, task }
     }
 
-    /// Whether a frame has come over the connection that is open now.
+    /// Returns whether the current connection has delivered a frame.
     #[must_use]
     pub fn receives(&self) -> bool {
         self.receives.load(Ordering::Relaxed)
     }
 
-    /// How often it was cut off so far.
+    /// Returns how often the reader has been disconnected.
     #[must_use]
     pub fn times_cut_off(&self) -> usize {
         self.past.lock().unwrap_or_else(PoisonError::into_inner).ends.len()
     }
 
-    /// What it has seen until now.
+    /// Returns the frames received so far.
     #[must_use]
     pub fn so_far(&self) -> Vec<Arrival> {
         let past = self.past.lock().unwrap_or_else(PoisonError::into_inner);
@@ -86,11 +89,11 @@ impl ReconnectingReader {
         past.arrivals.iter().copied().chain(now).collect()
     }
 
-    /// Stops once it has what others had last, who read the same camera: they can be compared with this.
+    /// Stops once this reader has received the last frames of the `others`, so that it can serve as their reference.
     pub async fn stop_when_level<'a>(self, others: impl IntoIterator<Item = &'a Vec<Arrival>>) -> Recording {
         let last = others.into_iter().flat_map(|frames| frames.iter().rev().take(LAST_FRAMES));
         let mut awaited: Vec<u64> = last.map(|frame| frame.hash).collect();
-        // What does not come is told by the comparison, as foreign.
+        // Ignore a timeout, because the comparison reports the missing frames as `foreign`.
         let _ = wait_for("the camera's last frames", LEVEL_WITHIN, async || {
             let past = self.past.lock().unwrap_or_else(PoisonError::into_inner);
             let now = past.open.iter().flat_map(|reader| reader.frames()).map(|frame| frame.hash);
@@ -102,11 +105,11 @@ impl ReconnectingReader {
         self.stop().await
     }
 
-    /// Closes the connection and gives what was seen.
+    /// Closes the connection and returns everything received.
     pub async fn stop(self) -> Recording {
         let ended = Instant::now();
         self.stop.send_replace(true);
-        // The task ends by itself; it has no result.
+        // The task exits on the stop signal and returns nothing.
         let _ = self.task.await;
         let past = std::mem::take(&mut *self.past.lock().unwrap_or_else(PoisonError::into_inner));
         Recording { arrivals: past.arrivals, undecodable: past.undecodable, ends: past.ends, ended }
@@ -123,7 +126,7 @@ async fn read(url: String, past: Arc<Mutex<Past>>, receives: Arc<AtomicBool>, mu
         };
         let why = tokio::select! {
             why = reading => why,
-            // An error means that the handle was dropped: nobody wants the frames any more.
+            // An error means that the handle was dropped, so stop in that case too.
             _ = stopped.wait_for(|stop| *stop) => None,
         };
         receives.store(false, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! redis-server.
+//! Runs `redis-server` for the test cluster.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -10,16 +10,16 @@ use super::process::{Process, Recipe};
 use super::programs;
 use super::wait::{PATIENCE, wait_for};
 
-/// What a Redis knows after it was killed and started again.
+/// What Redis retains when it is killed and restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keeps {
-    /// Nothing: as after a failover to an empty replica.
+    /// No data survives, as after a failover to an empty replica.
     Nothing,
-    /// Everything: append-only file, written at every command.
+    /// All data survives, because the append-only file is synced after every command.
     Everything,
 }
 
-/// The lab's Redis.
+/// The test cluster's Redis server.
 #[derive(Debug)]
 pub struct Redis {
     pub process: Process,
@@ -28,7 +28,7 @@ pub struct Redis {
 
 impl Redis {
     /// # Errors
-    /// When redis-server is not installed or does not answer.
+    /// Fails if redis-server is not installed or does not respond.
     pub async fn start(loopback: &mut Loopback, keeps: Keeps, dir: &Path, logs: &Path) -> Result<Self> {
         let address = loopback.port()?;
         let data = dir.join("redis");
@@ -43,25 +43,25 @@ impl Redis {
         Ok(redis)
     }
 
-    /// `redis://host:port`.
+    /// Returns `redis://host:port`.
     #[must_use]
     pub fn url(&self) -> String {
         format!("redis://{}", self.address)
     }
 
-    /// A connection for looking at what the fleet wrote.
+    /// Opens a connection for inspecting what the fleet wrote.
     ///
     /// # Errors
-    /// When Redis does not answer.
+    /// Fails if Redis does not respond.
     pub async fn connect(&self) -> Result<redis::aio::MultiplexedConnection> {
         let client = redis::Client::open(self.url())?;
         client.get_multiplexed_async_connection().await.with_context(|| format!("Redis at {}", self.address))
     }
 
-    /// Starts it again after [`Process::kill`].
+    /// Restarts Redis after [`Process::kill`].
     ///
     /// # Errors
-    /// When it does not come up.
+    /// Fails if Redis does not start.
     pub async fn restart(&mut self) -> Result<()> {
         self.process.restart()?;
         self.wait_ready().await

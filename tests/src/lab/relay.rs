@@ -1,4 +1,4 @@
-//! `mtxfleet relay`, as a process of its own, and a program that reads from it.
+//! Runs `mtxfleet relay`, and ffmpeg as a client that reads from it.
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -22,18 +22,18 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Starts a relay that reads from the lab's fleet through the load balancer.
+    /// Starts a relay that reads from the test cluster through HAProxy.
     ///
     /// # Errors
-    /// When it does not listen in time; the message holds the end of its log.
+    /// Fails if the relay does not listen in time. The error includes the end of its log.
     pub async fn start(lab: &Lab, worker_prefix: &str) -> Result<Self> {
         Self::reading(lab, worker_prefix, &format!("rtsp://{}", lab.balancer.live)).await
     }
 
-    /// The same from this URL, in which user and password may stand.
+    /// Starts a relay that reads from `upstream`, which may include a user name and password.
     ///
     /// # Errors
-    /// As [`Relay::start`].
+    /// See [`Relay::start`].
     pub async fn reading(lab: &Lab, worker_prefix: &str, upstream: &str) -> Result<Self> {
         let (address, metrics) = (Loopback::next().port()?, Loopback::next().port()?);
         let agents: Vec<String> = lab.nodes.iter().map(|node| node.agent.url()).collect();
@@ -56,10 +56,11 @@ impl Relay {
         Ok(relay)
     }
 
-    /// One figure of its page: `mtxfleet_relay_streams`, or with labels as they stand there.
+    /// Returns the value of a metric, such as `mtxfleet_relay_streams`. Any labels in `name` must be written exactly as
+    /// on the metrics page.
     ///
     /// # Errors
-    /// When the page does not come, or has it not.
+    /// Fails if the page cannot be fetched or lacks the metric.
     pub async fn figure(&self, name: &str) -> Result<f64> {
         let page = reqwest::get(format!("http://{}/metrics", self.metrics)).await?.error_for_status()?.text().await?;
         let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -72,7 +73,7 @@ impl Relay {
     }
 }
 
-/// A real ffmpeg that reads a URL, without any option that helps, and writes the video as it is to a file.
+/// An ffmpeg process that reads a URL with no special options and copies the video to a file.
 #[derive(Debug)]
 pub struct FfmpegReader {
     process: Process,
@@ -82,21 +83,21 @@ pub struct FfmpegReader {
 
 impl FfmpegReader {
     /// # Errors
-    /// When ffmpeg is not there or cannot be run.
+    /// Fails if ffmpeg is not installed or cannot be started.
     pub fn start(name: &str, url: &str, codec: VideoCodec, folder: &Path, logs: &Path) -> Result<Self> {
         let format = if codec == VideoCodec::H265 { "hevc" } else { "h264" };
         let file = folder.join(format!("{name}.{format}"));
         let out = file.to_string_lossy().into_owned();
         let args =
             ["-hide_banner", "-loglevel", "info", "-nostdin", "-rtsp_transport", "tcp", "-i", url, "-map", "0:v"];
-        // Parameter sets that stand in the SDP only would not be in the file: nothing could decode it.
+        // `dump_extra` copies the parameter sets from the SDP into the file, which could not be decoded without them.
         let args = args.into_iter().chain(["-c", "copy", "-bsf:v", "dump_extra", "-f", format, &out]);
         let process = Recipe::new(name, programs::find("ffmpeg")?).args(args).start(logs)?;
         Ok(Self { process, codec, file })
     }
 
     /// # Errors
-    /// When it has ended, with the end of its log, or has written nothing yet.
+    /// Fails if ffmpeg has exited or has not written anything yet.
     pub fn check_written(&mut self) -> Result<()> {
         self.process.check_alive()?;
         let length = std::fs::metadata(&self.file).map_or(0, |file| file.len());
@@ -104,10 +105,11 @@ impl FfmpegReader {
         Ok(())
     }
 
-    /// Asks it to end and gives the pictures in its file, all as of now: the file knows no times.
+    /// Stops ffmpeg and returns the frames in its file. The file has no arrival times, so all frames get the current
+    /// time.
     ///
     /// # Errors
-    /// When it had ended before, or its file cannot be read.
+    /// Fails if ffmpeg had already exited or the file cannot be read.
     pub fn stop(self) -> Result<(Vec<Arrival>, Instant)> {
         let (codec, ended) = (self.codec, Instant::now());
         let file = self.stop_with_file()?;
@@ -116,10 +118,10 @@ impl FfmpegReader {
         Ok((hashes.into_iter().map(|hash| Arrival { hash, at: ended }).collect(), ended))
     }
 
-    /// Asks it to end and gives its file, which lies in the folder that it was started with.
+    /// Stops ffmpeg and returns the path of its output file.
     ///
     /// # Errors
-    /// When it had ended before.
+    /// Fails if ffmpeg had already exited.
     pub fn stop_with_file(mut self) -> Result<PathBuf> {
         self.process.check_alive()?;
         self.process.stop();

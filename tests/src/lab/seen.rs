@@ -1,4 +1,4 @@
-//! What a lab's nodes say of the fleet, and waiting until they all say so.
+//! Queries the agents of a test cluster, and waits until they agree on the fleet's state.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use super::wait::{PATIENCE, wait_for};
 use super::{Lab, agent, balancer};
 
 impl Lab {
-    /// Waits until every node sees a stream owned, by this node, and delivering.
+    /// Waits until every node sees that `owner` owns the stream and that the stream is flowing.
     ///
     /// # Errors
-    /// When that is not so in time.
+    /// Fails on timeout.
     pub async fn wait_owned(&self, stream: &str, owner: &NodeId, bound: Duration) -> Result<()> {
         for node in &self.nodes {
             let what = format!("{} to see {stream} flow at {owner}", node.id);
@@ -54,7 +54,7 @@ impl Lab {
                 Ok(())
             })
             .await
-            .with_context(|| format!("log of {} ends:\n{}", node.id, node.agent.process.log_tail()))?;
+            .with_context(|| format!("last lines of the log of {}:\n{}", node.id, node.agent.process.log_tail()))?;
         }
         let of_slots =
             self.groups.iter().map(|cloud| cloud.settings.role).chain(self.aws.iter().map(|_| Role::Distribution));
@@ -75,10 +75,10 @@ impl Lab {
         Ok(())
     }
 
-    /// Waits until a node is in service, as it says itself, every other one sees it and HAProxy does.
+    /// Waits until the node itself, every other node and HAProxy all see the node as in service.
     ///
     /// # Errors
-    /// When it is not in time.
+    /// Fails on timeout.
     pub async fn wait_in_service(&self, id: &NodeId, bound: Duration) -> Result<()> {
         wait_for(format!("{id} to be in service"), bound, async || -> Result<()> {
             for node in &self.nodes {
@@ -96,10 +96,10 @@ impl Lab {
         .await
     }
 
-    /// Waits until every camera's stream is owned and delivers, as every node sees it.
+    /// Waits until every node sees every camera's stream as owned and flowing.
     ///
     /// # Errors
-    /// When one does not in time.
+    /// Fails on timeout.
     pub async fn wait_cameras_flow(&mut self) -> Result<()> {
         for camera in &mut self.cameras {
             for node in &self.nodes {
@@ -114,17 +114,17 @@ impl Lab {
                 .await
                 .with_context(|| {
                     let (sends, serves) = (camera.process.log_tail(), node.server.process.log_tail());
-                    format!("the logs of the camera and of the server end:\n{sends}\n{serves}")
+                    format!("last lines of the camera's and the server's logs:\n{sends}\n{serves}")
                 })?;
             }
         }
         Ok(())
     }
 
-    /// The distribution nodes that have legs of workers on a stream, and how many, as their own agents count them.
+    /// Returns the distribution nodes that have worker legs on a stream, with the count that each node's agent reports.
     ///
     /// # Errors
-    /// When an agent does not answer.
+    /// Fails if an agent does not respond.
     pub async fn legs_of(&self, stream: &str) -> Result<Vec<(NodeId, usize)>> {
         let mut counted = Vec::new();
         for node in self.of_role(Role::Distribution) {
@@ -138,10 +138,10 @@ impl Lab {
         Ok(counted)
     }
 
-    /// Legs of workers on each distribution node, as its own agent counts them, most first.
+    /// Returns each distribution node with the number of worker legs that its agent reports, busiest first.
     ///
     /// # Errors
-    /// When an agent does not answer.
+    /// Fails if an agent does not respond.
     pub async fn legs(&self) -> Result<Vec<(NodeId, usize)>> {
         let mut apis: Vec<agent::Api> = self.of_role(Role::Distribution).map(|node| node.agent.api.clone()).collect();
         for cloud in self.groups.iter().filter(|cloud| cloud.settings.role == Role::Distribution) {

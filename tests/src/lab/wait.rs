@@ -1,20 +1,20 @@
-//! Waiting for a state, with a bound and a message that says what was seen last.
+//! Polls for a condition with a timeout, and reports the last observed state on failure.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// For what takes moments where nothing else runs: only a failure waits so long, and a machine may be busy.
+/// The default timeout, for things that normally take moments. It is long because the machine may be busy, and only a
+/// failing test waits this long.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// Looks until `look` gives `Ok`, at most `bound` long; the last `Err` is what the message shows.
+/// Calls `check` until it returns `Ok` or `timeout` has passed.
 ///
 /// # Errors
-/// When the state has not come in time.
+/// Fails on timeout. The error names `what` and includes the last `Err` from `check`.
 pub async fn wait_for<T, E: Display>(
     what: impl Display,
     bound: Duration,
@@ -32,7 +32,7 @@ pub async fn wait_for<T, E: Display>(
         if Instant::now() >= deadline {
             match last {
                 Some(seen) => bail!("waited {bound:?} for {what}; last seen: {seen:#}"),
-                None => bail!("waited {bound:?} for {what}; no look at it ended in that time"),
+                None => bail!("waited {bound:?} for {what}; no check finished in that time"),
             }
         }
         tokio::time::sleep(LOOK_EVERY).await;

@@ -1,4 +1,4 @@
-//! Who watches in a browser: HLS as a player reads it, and WebRTC in a real Chromium, on MediaMTX's own page.
+//! Web viewers for tests: a minimal HLS client, and a real Chromium that plays WebRTC on MediaMTX's own page.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -14,13 +14,13 @@ use super::agent::client;
 use super::browser::chromium;
 use super::process::Process;
 
-/// Between two looks at a playlist; a segment lasts 1 s at least.
+/// How often the playlist is fetched. A segment lasts at least 1 s.
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 
-/// The first playlist comes when there are segments to play.
+/// The server sends the first playlist only when it has segments, so this timeout is long.
 const ANSWER: Duration = Duration::from_secs(30);
 
-/// An HLS player of one session: it never opens a second one. Dropping it stops it.
+/// An HLS client that plays one session and never reconnects. Dropping it stops it.
 #[derive(Debug)]
 pub struct HlsViewer {
     progress: watch::Receiver<HlsProgress>,
@@ -29,26 +29,26 @@ pub struct HlsViewer {
 
 #[derive(Debug, Clone, Default)]
 pub struct HlsProgress {
-    /// Segments fetched, whole and not empty.
+    /// The number of complete, non-empty segments fetched.
     pub segments: usize,
-    /// Why it has ended; `None` while it goes on.
+    /// Why playback ended, or `None` while it continues.
     pub ended: Option<String>,
 }
 
 impl HlsViewer {
-    /// Needs a tokio runtime.
+    /// Starts playing. Must be called within a tokio runtime.
     #[must_use]
     pub fn start(server: SocketAddr, stream: &str) -> Self {
         Self::at(format!("http://{server}/{stream}/index.m3u8"), client().clone())
     }
 
-    /// The same by the address of the stream's playlist, which may be `https://`.
+    /// Like [`Self::start`], with the URL of the stream's playlist, which may use `https://`.
     #[must_use]
     pub fn at(url: String, client: reqwest::Client) -> Self {
         let (tell, progress) = watch::channel(HlsProgress::default());
         let task = tokio::spawn(async move {
             let why = match watch_stream(&client, &url, &tell).await {
-                Ok(()) => "nobody wants it any more".to_owned(),
+                Ok(()) => "the viewer was dropped".to_owned(),
                 Err(error) => format!("{error:#}"),
             };
             tell.send_modify(|progress| progress.ended = Some(why));
@@ -61,10 +61,10 @@ impl HlsViewer {
         self.progress.borrow().clone()
     }
 
-    /// Waits for its first segment.
+    /// Waits for the first segment.
     ///
     /// # Errors
-    /// When it ends before that; the message says why.
+    /// Fails with the reason if playback ends first.
     pub async fn first(&mut self) -> Result<()> {
         let seen = self.progress.wait_for(|progress| progress.segments > 0 || progress.ended.is_some()).await?;
         if seen.segments > 0 { Ok(()) } else { bail!("{}", seen.ended.as_deref().unwrap_or_default()) }
@@ -82,13 +82,13 @@ async fn watch_stream(client: &reqwest::Client, url: &str, tell: &watch::Sender<
     let media = {
         let text = get(client, master.clone()).await?;
         let media = text.lines().find(|line| !line.is_empty() && !line.starts_with('#')).context("no playlist")?;
-        // The session is in its query.
+        // The media playlist's query string carries the session ID.
         master.join(media)?
     };
     let mut known = HashSet::new();
     while !tell.is_closed() {
         let text = get(client, media.clone()).await?;
-        // `gap.mp4` stands for what was before the first one (EXT-X-GAP), and is not there.
+        // `gap.mp4` is an EXT-X-GAP placeholder for the time before the first segment, and cannot be fetched.
         let is_segment = |line: &&str| !line.is_empty() && !line.starts_with(['#']) && !line.starts_with("gap.");
         for segment in text.lines().filter(is_segment) {
             if known.insert(segment.to_owned()) {
@@ -111,26 +111,26 @@ async fn get_bytes(client: &reqwest::Client, url: Url) -> Result<usize> {
     Ok(client.get(url).timeout(ANSWER).send().await?.error_for_status()?.bytes().await?.len())
 }
 
-/// A Chromium that shows MediaMTX's page of a stream, which plays it over WHEP.
+/// Starts Chromium on MediaMTX's page for a stream, which plays it over WHEP.
 ///
 /// # Errors
-/// When there is no Chromium, or it cannot be run.
+/// Fails if Chromium is not installed or cannot be started.
 pub fn browser(server: SocketAddr, stream: &str, folder: &Path, logs: &Path) -> Result<Process> {
     let page = format!("http://{server}/{stream}/");
     chromium("whep", &folder.join("chromium"))?.args([page]).start(logs)
 }
 
-/// A session of a server's API: its id, and bytes sent to it.
+/// A session listed by the server's API, with its ID and the number of bytes sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebSession {
     pub id: String,
     pub sent: u64,
 }
 
-/// `kind` is `webrtcsessions`, `hlssessions` or `rtspsessions`: those that read this stream.
+/// Lists the sessions that read this stream. `kind` is `webrtcsessions`, `hlssessions` or `rtspsessions`.
 ///
 /// # Errors
-/// When the server does not answer.
+/// Fails if the server does not respond.
 pub async fn sessions(api: SocketAddr, kind: &str, stream: &str) -> Result<Vec<WebSession>> {
     let url = format!("http://{api}/v3/{kind}/list?itemsPerPage=1000");
     let list: serde_json::Value = client().get(url).send().await?.error_for_status()?.json().await?;

@@ -1,4 +1,4 @@
-//! AI workers: the real client library, and a consumer that notes every frame's content.
+//! An in-process AI worker that uses the real client library and records a hash of every frame.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use crate::compare::{Arrival, vcl_hash_annex_b};
 use crate::plain_reader::VideoCodec;
 
-/// One worker on one stream. Dropping it closes its legs.
+/// A worker that reads one stream. Dropping it closes its legs.
 #[derive(Debug)]
 pub struct Worker {
     pub id: String,
@@ -35,21 +35,21 @@ struct Seen {
     failed: Option<String>,
 }
 
-/// What a [`Worker`] got.
+/// Everything that a [`Worker`] received.
 #[derive(Debug)]
 pub struct WorkerRecording {
-    /// Video frames, when the application had them.
+    /// The video frames, with the time at which the library delivered each.
     pub arrivals: Vec<Arrival>,
-    /// Of each of them, in ticks of the camera's clock.
+    /// The RTP time of each frame, in ticks of the camera's clock.
     pub times: Vec<i64>,
-    /// Of each of them, whether the library has told that it may come again.
+    /// For each frame, whether the library flagged it as a possible duplicate.
     pub marked: Vec<bool>,
     pub audio_frames: u64,
-    /// Gaps that the library admitted to.
+    /// The gaps that the library reported.
     pub discontinuities: Vec<String>,
-    /// What the library counted.
+    /// The library's own counters.
     pub counters: StitchCounters,
-    /// Why the stream ended before it was stopped.
+    /// The error that ended the stream early, if any.
     pub failed: Option<String>,
     /// When reading was stopped.
     pub ended: Instant,
@@ -57,7 +57,7 @@ pub struct WorkerRecording {
 
 impl Worker {
     /// # Errors
-    /// When the stream cannot be opened.
+    /// Fails if the stream cannot be opened.
     pub async fn open(config: StreamConfig) -> Result<Self> {
         let (id, name) = (config.worker.clone(), config.stream.clone());
         let stream = Stream::open(config).await.with_context(|| format!("{id} cannot open {name}"))?;
@@ -68,35 +68,34 @@ impl Worker {
         Ok(Self { id, stream: name, status, seen, stop, task })
     }
 
-    /// Video frames so far.
+    /// Returns the number of video frames received so far.
     #[must_use]
     pub fn frames(&self) -> usize {
         self.seen().arrivals.len()
     }
 
-    /// Video frames so far, when the application had them.
+    /// Returns the video frames received so far, with their delivery times.
     #[must_use]
     pub fn so_far(&self) -> Vec<Arrival> {
         self.seen().arrivals.clone()
     }
 
-    /// What it is doing.
     #[must_use]
     pub fn status(&self) -> Status {
         self.status.borrow().clone()
     }
 
-    /// What the library has counted so far.
+    /// Returns the library's current counters.
     #[must_use]
     pub fn counters(&self) -> StitchCounters {
         self.seen().counters
     }
 
-    /// Closes the stream and gives what was seen.
+    /// Closes the stream and returns everything received.
     pub async fn stop(self) -> WorkerRecording {
         let ended = Instant::now();
         self.stop.send_replace(true);
-        // The task ends by itself; it has no result.
+        // The task exits on the stop signal and returns nothing.
         let _ = self.task.await;
         let seen = std::mem::take(&mut *self.seen.lock().unwrap_or_else(PoisonError::into_inner));
         WorkerRecording {
@@ -117,7 +116,7 @@ impl Worker {
 }
 
 async fn consume(mut stream: Stream, seen: Arc<Mutex<Seen>>, mut stopped: watch::Receiver<bool>) {
-    // Behind a switch without proof frames may come again, up to the first new one.
+    // After an unproven switch, frames may be duplicates until the first new frame arrives.
     let (mut known, mut may_be_known) = (HashSet::new(), false);
     loop {
         let next = tokio::select! {
@@ -138,7 +137,7 @@ async fn consume(mut stream: Stream, seen: Arc<Mutex<Seen>>, mut stopped: watch:
                     }
                 };
                 let hash = frame.data.annex_b().and_then(|bytes| vcl_hash_annex_b(codec, bytes));
-                // Parameter sets alone are no picture; the plain reader leaves them out too.
+                // An access unit with only parameter sets is not a frame. The plain reader skips those too.
                 if let Some(hash) = hash {
                     may_be_known &= !known.insert(hash);
                     seen.marked.push(frame.replayed || may_be_known);

@@ -1,4 +1,4 @@
-//! A worker as a process of its own, that can be killed at any moment and started again.
+//! Runs a worker in a separate process, so that a test can kill and restart it at any moment, and parses its log.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -13,34 +13,34 @@ use super::process::{Process, Recipe};
 use super::programs;
 use crate::compare::Arrival;
 
-/// One worker on one stream, with checkpoints.
+/// A worker process that reads one stream and writes checkpoints.
 #[derive(Debug)]
 pub struct WorkerProcess {
     pub process: Process,
     seen: Mutex<Progress>,
 }
 
-/// How far it has come, by as much of its log as has been read: waits look twenty times a second, at logs of megabytes.
+/// The worker's progress, parsed incrementally because tests poll logs of several megabytes twenty times a second.
 #[derive(Debug, Default)]
 struct Progress {
     bytes: u64,
     lives: Vec<Life>,
 }
 
-/// What a worker has had since it was started for one time.
+/// What a worker received between one start and the next.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Life {
     pub frames: usize,
-    /// One of them came live.
+    /// Whether any frame arrived live rather than from a recording.
     pub is_live: bool,
 }
 
 impl Progress {
-    /// Takes the whole lines of what follows in the log.
+    /// Parses the complete lines in the next part of the log.
     fn add(&mut self, text: &str) {
         for line in text.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
             self.bytes += line.len() as u64;
-            // A kill may have cut the line before it short.
+            // Use `contains`, because a kill may have left the previous line unterminated.
             if line.contains("start ") {
                 self.lives.push(Life::default());
             } else if let Some(life) = self.lives.last_mut().filter(|_| line.starts_with("F ")) {
@@ -51,47 +51,47 @@ impl Progress {
     }
 }
 
-/// What its lives did, from its log.
+/// The combined results of all runs of a worker, parsed from its log.
 #[derive(Debug, Default)]
 pub struct Lives {
-    /// How each began.
+    /// How each run started.
     pub starts: Vec<String>,
-    /// Frames in order, without those that were marked as perhaps handed over before, and were.
+    /// The frames in order, excluding duplicates that the library flagged as possible duplicates.
     pub frames: Vec<Arrival>,
-    /// Those.
+    /// The number of flagged duplicates that were excluded from `frames`.
     pub repeated: usize,
-    /// Frames from recordings.
+    /// The number of frames that came from recordings.
     pub recorded: usize,
-    /// One that a later life was told again, as it was given the frames behind it again, is here once.
+    /// The reported gaps. A gap that a later run reports again during its replay is listed once.
     pub gaps: Vec<Gap>,
     pub errors: Vec<String>,
-    /// How far it was behind the camera at most while it read a recording, in seconds.
+    /// The furthest that the worker was behind the camera while replaying a recording, in seconds.
     pub most_backlog: f64,
-    /// Seconds of recording that it handed over in a second until it had caught up, at best.
+    /// The best catch-up rate, in seconds of recording per second.
     pub best_rate: Option<f64>,
 }
 
-/// What the worker was told it lacks, in ticks of the camera's clock.
+/// A gap that the library reported, in ticks of the camera's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
-    /// Time of the last frame before it.
+    /// The time of the last frame before the gap.
     pub after: Option<i64>,
     pub before: i64,
 }
 
 impl WorkerProcess {
-    /// `journal` is a folder, `redis` whether Redis is used.
+    /// Starts a worker. `journal` is its checkpoint directory, and `redis` selects whether it uses Redis.
     ///
     /// # Errors
-    /// When it cannot be run.
+    /// Fails if the process cannot be started.
     pub fn start(lab: &Lab, id: &str, stream: &str, journal: Option<&Path>, redis: bool) -> Result<Self> {
         Self::start_copy(lab, id, id, stream, journal, redis)
     }
 
-    /// As [`WorkerProcess::start`], in a process of this name.
+    /// Like [`WorkerProcess::start`], with a separate name for the process and its log.
     ///
     /// # Errors
-    /// When it cannot be run.
+    /// Fails if the process cannot be started.
     pub fn start_copy(
         lab: &Lab,
         id: &str,
@@ -104,10 +104,10 @@ impl WorkerProcess {
         Ok(Self { process: recipe.start(&lab.logs())?, seen: Mutex::default() })
     }
 
-    /// One that waits for recordings no longer than programs do that set nothing.
+    /// Starts a worker that uses the library's default recording timeout.
     ///
     /// # Errors
-    /// When it cannot be run.
+    /// Fails if the process cannot be started.
     pub fn start_impatient(lab: &Lab, id: &str, stream: &str) -> Result<Self> {
         let recipe = Self::recipe(lab, id, id, stream, None, true)?.env("MTXFLEET_LAB_IMPATIENT", "yes");
         Ok(Self { process: recipe.start(&lab.logs())?, seen: Mutex::default() })
@@ -123,18 +123,18 @@ impl WorkerProcess {
         Ok(recipe.args(fixed.map(str::to_owned)).args(agents))
     }
 
-    /// Frames of all lives so far.
+    /// Returns the total number of frames of all runs so far.
     ///
     /// # Errors
-    /// When its log cannot be read.
+    /// Fails if the log cannot be read.
     pub fn frames(&self) -> Result<usize> {
         Ok(self.progress()?.lives.iter().map(|life| life.frames).sum())
     }
 
-    /// The first one is 1.
+    /// Returns the progress of one run. Runs are numbered from 1.
     ///
     /// # Errors
-    /// When its log cannot be read.
+    /// Fails if the log cannot be read.
     pub fn life(&self, number: usize) -> Result<Life> {
         Ok(self.progress()?.lives.get(number - 1).copied().unwrap_or_default())
     }
@@ -149,23 +149,23 @@ impl WorkerProcess {
     }
 
     /// # Errors
-    /// When the log holds what no worker writes.
+    /// Fails if the log is malformed.
     pub fn lives(&self) -> Result<Lives> {
         Lives::of(&self.log()?)
     }
 
     /// # Errors
-    /// When it cannot be read.
+    /// Fails if the log cannot be read.
     pub fn log(&self) -> Result<String> {
         Ok(std::fs::read_to_string(self.process.log_path())?)
     }
 }
 
 impl Lives {
-    /// From one log, or from several one behind the other.
+    /// Parses one log, or several concatenated logs.
     ///
     /// # Errors
-    /// When it holds what no worker writes.
+    /// Fails if the log is malformed.
     pub fn of(text: &str) -> Result<Self> {
         let mut lives = Lives::default();
         let mut seen = std::collections::HashSet::new();
@@ -184,7 +184,7 @@ impl Lives {
                         lives.gaps.push(gap);
                     }
                 }
-                // A kill may cut a line short.
+                // A kill may truncate a line.
                 Some(("R", backlog)) => lives.most_backlog = lives.most_backlog.max(backlog.parse().unwrap_or(0.0)),
                 Some(("C", rate)) => {
                     lives.best_rate = lives.best_rate.into_iter().chain(rate.parse().ok()).reduce(f64::max);
@@ -193,7 +193,7 @@ impl Lives {
                 Some(("F", frame)) => {
                     let (hash, rest) = frame.split_once(' ').context("a frame without its kind")?;
                     let (kind, _time) = rest.split_once(' ').unwrap_or((rest, ""));
-                    // A kill may cut a line short, but never one whose frame was finished with.
+                    // A kill may truncate a line, but only for a frame that was not yet marked as done.
                     let Ok(hash) = u64::from_str_radix(hash, 16) else { continue };
                     ensure!(["new", "early", "replayed", "recorded"].contains(&kind), "{line}");
                     lives.recorded += usize::from(["replayed", "recorded"].contains(&kind));

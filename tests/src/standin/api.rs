@@ -1,5 +1,5 @@
-//! The control API, as far as the agent uses it, with the field names of MediaMTX 1.20.1 (its `api/openapi.yaml`;
-//! answers of the real one are kept in `tests/data/mediamtx-1.20.1`).
+//! The parts of the MediaMTX control API that the agent uses. Field names follow `api/openapi.yaml` of MediaMTX 1.20.1,
+//! and `tests/data/mediamtx-1.20.1` has responses from the real server.
 
 use std::{net::SocketAddr, sync::Arc, sync::atomic::Ordering::Relaxed, time::SystemTime};
 
@@ -24,7 +24,7 @@ use super::{
 
 const DEFAULT_PAGE: usize = 100;
 
-/// `/v3/...`.
+/// Returns the routes under `/v3`.
 pub(super) fn router(server: Arc<Server>) -> Router {
     let mut router = Router::new()
         .route("/v3/info", get(info))
@@ -38,14 +38,14 @@ pub(super) fn router(server: Arc<Server>) -> Router {
         .route("/v3/rtspsessions/list", get(sessions_list))
         .route("/v3/rtspsessions/get/{id}", get(sessions_get))
         .route("/v3/rtspsessions/kick/{id}", post(sessions_kick));
-    // Lists of protocols that are off are not there, and those that are on in the file have nobody to show.
+    // A disabled protocol has no session list. An enabled one has an empty list, because the mock does not serve it.
     for (list, on) in [("hlssessions", server.config.hls), ("webrtcsessions", server.config.webrtc)] {
         if on {
             router = router.route(&format!("/v3/{list}/list"), get(async |query| page(Vec::<Value>::new(), query)));
         }
     }
     if let Some((address, files)) = &server.config.rtsps {
-        // All that an agent needs to know of TLS. Its users are not told.
+        // Report only the TLS settings that the agent needs. The users are omitted.
         let global = json!({
             "authMethod": "unknown", "rtspEncryption": "optional", "rtspsAddress": address, "rtspServerCert": files.certificate,
         });
@@ -58,7 +58,7 @@ pub(super) fn router(server: Arc<Server>) -> Router {
         .with_state(server)
 }
 
-/// Refuses whoever may not do the action that stands in the state.
+/// Middleware that rejects clients who are not allowed to perform the action in its state.
 pub(super) async fn authorize(
     State((server, action)): State<(Arc<Server>, Action)>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -87,7 +87,7 @@ pub(super) async fn not_found() -> Response {
     (StatusCode::NOT_FOUND, [(header::CONTENT_TYPE, "text/plain")], "404 page not found").into_response()
 }
 
-/// Answered as `{"status":"error","error":...}`.
+/// An error that is sent as `{"status":"error","error":...}`.
 pub(super) struct ApiError(StatusCode, String);
 
 impl IntoResponse for ApiError {
@@ -176,7 +176,7 @@ async fn sessions_get(State(server): State<Arc<Server>>, Path(id): Path<String>)
 async fn sessions_kick(State(server): State<Arc<Server>>, Path(id): Path<String>) -> Result<Response, ApiError> {
     let session = find(&server, &id)?;
     session.kick.cancel();
-    // Out of the list when the answer is there, as with the real one.
+    // Like MediaMTX, remove the session from the list before responding.
     server.remove_session(session.id);
     Ok(Json(json!({ "status": "ok" })).into_response())
 }
@@ -214,7 +214,7 @@ fn page<T: Serialize>(items: Vec<T>, Query(paging): Query<Paging>) -> Result<Res
 
 fn number(text: Option<&str>, default: usize) -> Result<usize, ApiError> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(default) };
-    // The real one reads 31 bits.
+    // MediaMTX parses these parameters as 31-bit numbers.
     match text.parse::<u32>() {
         Ok(number) if number < 1 << 31 => Ok(number as usize),
         _ => Err(error(StatusCode::BAD_REQUEST, format!("strconv.ParseUint: parsing {text:?}: invalid syntax"))),
@@ -266,7 +266,7 @@ impl PathItem {
             ready_time: since.clone(),
             available: since.is_some(),
             available_time: since.clone(),
-            // The real one says so of a path that waits for its source, too.
+            // MediaMTX also reports a path as online while it waits for its source.
             online: true,
             online_time: Some(since.unwrap_or_else(|| "0001-01-01T00:00:00Z".to_owned())),
             source: match &path.publisher {

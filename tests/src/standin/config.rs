@@ -1,8 +1,8 @@
-//! The part of `mediamtx.yml` that the stand-in understands.
+//! Parses the subset of `mediamtx.yml` that the mock server supports.
 //!
-//! It reads the files that crate `mediamtx-config` renders and that the real server reads. Keys it does not know are
-//! ignored; protocols it does not speak are named by [`Config::unserved`], so that nobody waits for them. Defaults are
-//! those of MediaMTX 1.20.1.
+//! It reads the same files that `mediamtx-config` renders for the real server, with the defaults of MediaMTX 1.20.1.
+//! Unknown keys are ignored. [`Config::unserved`] lists enabled protocols that the mock lacks, so that it can warn
+//! about them.
 
 use std::{
     collections::BTreeMap,
@@ -21,61 +21,61 @@ use sha2::{Digest, Sha256};
 
 use super::recording;
 
-/// What the stand-in needs to know, checked.
+/// The validated configuration of the mock server.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Where RTSP is served over TCP.
+    /// The address for RTSP over TCP.
     pub rtsp_address: String,
-    /// And through TLS, with the PEM files of certificate and key.
+    /// The address for RTSPS, with the PEM files of the certificate and key.
     pub rtsps: Option<(String, CertificateFiles)>,
-    /// Where the control API is served, when it is on.
+    /// The address of the control API, if enabled.
     pub api_address: Option<String>,
-    /// Where metrics are served, when they are on.
+    /// The address of the metrics endpoint, if enabled.
     pub metrics_address: Option<String>,
-    /// Where recordings are served, when they are.
+    /// The address of the playback server, if enabled.
     pub playback_address: Option<String>,
-    /// After this long without data, a publisher or a source is given up.
+    /// A publisher or source that sends no data for this long is disconnected.
     pub read_timeout: Duration,
-    /// A client that takes no data for this long is closed.
+    /// A client that accepts no data for this long is disconnected.
     pub write_timeout: Duration,
-    /// Packets that wait for one reader; further ones are discarded.
+    /// The maximum number of packets queued for one reader. Further packets are discarded.
     pub write_queue_size: usize,
-    /// HLS is on in the file: its lists answer, empty.
+    /// Whether HLS is enabled. If so, the API serves an empty session list for it.
     pub hls: bool,
-    /// WebRTC is on in the file: its lists answer, empty.
+    /// Whether WebRTC is enabled. If so, the API serves an empty session list for it.
     pub webrtc: bool,
-    /// Shared by all clones.
+    /// All clones share the users, so that a reload affects them all.
     users: Arc<RwLock<Vec<User>>>,
     pub(super) paths: Vec<Arc<PathConf>>,
     defaults: RawPath,
     unserved: Vec<&'static str>,
 }
 
-/// Settings of one path, or of all that match a regular expression.
+/// The settings of one path, or of all paths that match a regular expression.
 #[derive(Debug, Clone)]
 pub struct PathConf {
-    /// As in the file: `cam1`, `~^(.+)$` or `all_others`.
+    /// The key in the file, such as `cam1`, `~^(.+)$` or `all_others`.
     pub name: String,
-    /// Where the stream is pulled from; `None` for a path that is published to.
+    /// The URL from which the stream is pulled, or `None` if a client publishes it.
     pub source: Option<String>,
-    /// Of the certificate that it is trusted by behind `rtsps://`.
+    /// The pinned certificate fingerprint for an `rtsps://` source.
     pub source_fingerprint: String,
-    /// Pull only while somebody reads.
+    /// Whether the source is pulled only while the path has readers.
     pub on_demand: bool,
     /// How long readers wait for the source.
     pub start_timeout: Duration,
-    /// How long the source goes on after the last reader.
+    /// How long the pull continues after the last reader leaves.
     pub close_after: Duration,
-    /// Readers get the source's wall time, not the stand-in's own.
+    /// Whether readers get the source's wall-clock time instead of the mock server's.
     pub absolute_timestamp: bool,
-    /// Free text that the real server keeps and does not use for sources of RTSP: `rpiCameraTextOverlay`.
+    /// The value of `rpiCameraTextOverlay`. MediaMTX stores this free text but ignores it for RTSP sources.
     pub text_overlay: String,
-    /// How it is recorded, when it is.
+    /// The recording settings, if the path is recorded.
     pub(super) recording: Option<recording::Settings>,
     regex: Option<Regex>,
 }
 
-/// What a client wants to do.
+/// An action that a client needs permission for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -89,7 +89,7 @@ pub enum Action {
     Metrics,
     /// Get recordings.
     Playback,
-    /// Anything the stand-in has not got.
+    /// Any action that the mock server does not implement.
     #[serde(other)]
     Other,
 }
@@ -104,7 +104,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// From the value of an `Authorization` header (RFC 7617); `None` when it is of another scheme, or damaged.
+    /// Parses the value of an `Authorization` header (RFC 7617). Returns `None` if it is malformed or uses another
+    /// scheme.
     pub fn from_header(value: &str) -> Option<Self> {
         let (scheme, encoded) = value.split_once(' ')?;
         let decoded = base64::engine::general_purpose::STANDARD.decode(encoded.trim()).ok()?;
@@ -209,16 +210,16 @@ struct RawPath {
 }
 
 impl Config {
-    /// Reads a configuration.
+    /// Parses a configuration file.
     ///
     /// # Errors
     ///
-    /// When it is no YAML, a value is of a wrong kind, or it asks for something that changes who may do what and that
-    /// the stand-in cannot do (external authentication).
+    /// Fails if the YAML is invalid, a value has the wrong type, or the file needs a feature that the mock server
+    /// cannot safely ignore, such as external authentication.
     pub fn parse(yaml: &str) -> anyhow::Result<Config> {
-        let raw: Raw = serde_saphyr::from_str(yaml).context("the configuration cannot be read")?;
-        ensure!(raw.rtsp, "rtsp is off: the stand-in serves nothing else, use the real MediaMTX");
-        ensure!(raw.auth_method == "internal", "authMethod {}: the stand-in knows `internal` only", raw.auth_method);
+        let raw: Raw = serde_saphyr::from_str(yaml).context("cannot parse the configuration")?;
+        ensure!(raw.rtsp, "rtsp is disabled, but the mock server supports only RTSP; use the real MediaMTX");
+        ensure!(raw.auth_method == "internal", "authMethod {} is not supported; the mock server supports only `internal`", raw.auth_method);
         ensure!((1..=1 << 20).contains(&raw.write_queue_size), "writeQueueSize must be 1 to 1048576");
         let unserved =
             [("rtmp", raw.rtmp), ("hls", raw.hls), ("webrtc", raw.webrtc), ("srt", raw.srt), ("moq", raw.moq)];
@@ -253,33 +254,34 @@ impl Config {
         })
     }
 
-    /// Who may do what is as that one says from now on; who is connected stays, as at the real one.
+    /// Replaces the users with those of `other`. As in MediaMTX, existing connections stay open.
     pub fn take_users_of(&self, other: &Config) {
         let users = other.users.read().unwrap_or_else(PoisonError::into_inner).clone();
         *self.users.write().unwrap_or_else(PoisonError::into_inner) = users;
     }
 
-    /// Protocols that the file turns on (or does not turn off) and that the stand-in does not speak.
+    /// Returns the protocols that are enabled, explicitly or by default, but that the mock server does not implement.
     pub fn unserved(&self) -> &[&'static str] {
         &self.unserved
     }
 
-    /// The settings of a path as the API gives them, over `pathDefaults`.
+    /// Parses a path's settings from an API request, on top of `pathDefaults`.
     ///
     /// # Errors
     ///
-    /// What is wrong with them.
+    /// Fails if the settings are invalid.
     pub fn path_by_api(&self, name: &str, json: &[u8]) -> anyhow::Result<PathConf> {
         PathConf::new(name.to_owned(), serde_json::from_slice(json)?, &self.defaults)
     }
 
-    /// The settings for path `name`, and the source's URL with `$G1` and `$MTX_QUERY` filled in. `None` when no entry
-    /// matches.
+    /// Returns the settings that match the path `name`, and the source URL with `$G1` and `$MTX_QUERY` substituted.
+    /// Returns `None` if no entry matches.
     pub fn path(&self, name: &str, query: &str) -> Option<(Arc<PathConf>, Option<String>)> {
         find_path(&self.paths, name, query)
     }
 
-    /// Whether somebody at `ip` with these credentials may do `action` on `path` (empty for the API and metrics).
+    /// Returns whether a client at `ip` with these credentials may perform `action` on `path`. The path is empty for
+    /// the API and metrics.
     pub fn allows(&self, action: Action, path: &str, credentials: Option<&Credentials>, ip: IpAddr) -> bool {
         self.users.read().unwrap_or_else(PoisonError::into_inner).iter().any(|user| {
             user.is(credentials)
@@ -289,7 +291,7 @@ impl Config {
     }
 }
 
-/// As [`Config::path`], among `paths`, which are in the order of [`PathConf::rank`].
+/// Like [`Config::path`], but searches `paths`, which must be sorted by [`PathConf::rank`].
 pub(super) fn find_path(paths: &[Arc<PathConf>], name: &str, query: &str) -> Option<(Arc<PathConf>, Option<String>)> {
     paths.iter().find_map(|path| {
         let groups: Vec<String> = match &path.regex {
@@ -309,19 +311,20 @@ pub(super) fn find_path(paths: &[Arc<PathConf>], name: &str, query: &str) -> Opt
 }
 
 impl PathConf {
-    /// As the real one tries them: plain names, then expressions by name, then the rest.
+    /// Returns the sort key for MediaMTX's matching order: exact names, then regular expressions by name, then
+    /// `all_others`.
     pub(super) fn rank(&self) -> (bool, bool, String) {
         (self.regex.is_some(), self.is_all_others(), self.name.clone())
     }
 
-    /// A name of its own, and a source that is pulled all the time.
+    /// Returns whether the path has an exact name and a source that is always pulled.
     pub(super) fn is_persistent(&self) -> bool {
         self.regex.is_none() && self.source.is_some() && !self.on_demand
     }
 
     fn new(name: String, own: RawPath, defaults: &RawPath) -> anyhow::Result<PathConf> {
         let regex = match name.strip_prefix('~') {
-            Some(pattern) => Some(Regex::new(pattern).with_context(|| format!("path {name:?} is no expression"))?),
+            Some(pattern) => Some(Regex::new(pattern).with_context(|| format!("path {name:?} is not a valid regular expression"))?),
             None if matches!(name.as_str(), "all_others" | "all") => Some(Regex::new(".+")?),
             None => None,
         };
@@ -329,11 +332,11 @@ impl PathConf {
         let recording = recorded.then(|| own.recording(defaults)).transpose()?;
         let source = own.source.or_else(|| defaults.source.clone()).filter(|source| source != "publisher");
         if let Some(source) = &source {
-            ensure!(source.starts_with("rtsp://"), "path {name:?}: the stand-in pulls rtsp:// only, not {source}");
+            ensure!(source.starts_with("rtsp://"), "path {name:?}: the mock server supports only rtsp:// sources, not {source}");
         }
         let on_demand = own.source_on_demand.or(defaults.source_on_demand).unwrap_or(false);
         if source.is_some() && regex.is_some() && !on_demand {
-            bail!("path {name:?} is an expression with a source: set sourceOnDemand to yes");
+            bail!("path {name:?} is a regular expression with a source; set sourceOnDemand to yes");
         }
         let ten_seconds = Span(Duration::from_secs(10));
         let start = own.source_on_demand_start_timeout.or(defaults.source_on_demand_start_timeout);
@@ -370,7 +373,7 @@ impl RawPath {
         let folder = pattern.rsplit_once('/').map(|(folder, _)| folder).filter(|folder| folder.ends_with("/%path"));
         Ok(recording::Settings {
             folder: folder
-                .context("recordPath: the stand-in wants a folder for each path, as .../%path/NAME")?
+                .context("recordPath: the mock server needs one directory per path, in the form .../%path/NAME")?
                 .to_owned(),
             part: own_or(self.record_part_duration, defaults.record_part_duration, 1_000),
             segment: own_or(self.record_segment_duration, defaults.record_segment_duration, 3_600_000),
@@ -402,7 +405,7 @@ impl Permission {
     }
 }
 
-/// Compares with a plain value, or one given as `sha256:BASE64` or `argon2:PHC`.
+/// Compares `given` with an expected value that is plain text, `sha256:BASE64` or `argon2:PHC`.
 fn matches(expected: &str, given: &str) -> bool {
     match expected.split_once(':') {
         Some(("sha256", hash)) => base64::engine::general_purpose::STANDARD.encode(Sha256::digest(given)) == hash,
@@ -411,7 +414,7 @@ fn matches(expected: &str, given: &str) -> bool {
     }
 }
 
-/// The real server's users when the file names none.
+/// Returns the users that MediaMTX has if the file defines none.
 fn default_users() -> Vec<User> {
     let user = |ips: &[&str], actions: &[Action]| User {
         user: "any".to_owned(),
@@ -425,7 +428,7 @@ fn default_users() -> Vec<User> {
     ]
 }
 
-/// Whether `range` (an address, or a network as `address/bits`) holds `ip`.
+/// Returns whether `range`, which is an address or a network in the form `address/bits`, contains `ip`.
 fn contains(range: &str, ip: IpAddr) -> bool {
     let (address, bits) = match range.split_once('/') {
         Some((address, bits)) => (address, bits.parse::<u32>().ok()),
@@ -444,24 +447,24 @@ fn contains(range: &str, ip: IpAddr) -> bool {
     }
 }
 
-/// `:8554` means every interface.
+/// Expands an address such as `:8554`, which means all interfaces.
 fn listen_address(address: &str) -> String {
     if address.starts_with(':') { format!("0.0.0.0{address}") } else { address.to_owned() }
 }
 
-/// A list written as `null`, or not written, is empty.
+/// Deserializes `null` as the type's default, such as an empty list.
 fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
-/// A duration as in the file: `10s`, `200ms`, `1m30s`, `1d`.
+/// A duration in MediaMTX's syntax, such as `10s`, `200ms`, `1m30s` or `1d`.
 #[derive(Debug, Clone, Copy)]
 struct Span(Duration);
 
 impl<'de> Deserialize<'de> for Span {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let text = String::deserialize(from)?;
-        span(&text).map(Span).ok_or_else(|| serde::de::Error::custom(format!("{text:?} is no duration (as 10s)")))
+        span(&text).map(Span).ok_or_else(|| serde::de::Error::custom(format!("{text:?} is not a duration such as 10s")))
     }
 }
 

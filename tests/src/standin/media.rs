@@ -1,24 +1,24 @@
-//! Tracks, as SDP describes them (RFC 8866), and the little that has to be known of their RTP payloads.
+//! Parses the tracks of an SDP (RFC 8866), and inspects RTP payloads just enough to find keyframes.
 
 use anyhow::{Context, ensure};
 use sdp_types::Session;
 
-/// Cameras have two to four.
+/// Real cameras have two to four tracks.
 const MAX_TRACKS: usize = 16;
 
-/// One media of a stream.
+/// One track of a stream.
 #[derive(Debug, Clone)]
 pub(super) struct Track {
-    /// The `a=control` value of whoever sends it: part of the URL of its SETUP.
+    /// The sender's `a=control` value, which is part of the URL in its SETUP request.
     pub(super) control: String,
     pub(super) codec: Codec,
-    /// RTP clock, in Hz.
+    /// The RTP clock rate in Hz.
     pub(super) clock_rate: u32,
     media: sdp_types::Media,
 }
 
 impl Track {
-    /// The value of one of the parameters in `a=fmtp`.
+    /// Returns the value of a parameter in `a=fmtp`.
     pub(super) fn format_parameter(&self, name: &str) -> Option<String> {
         let (_, parameters) = self.media.get_first_attribute_value("fmtp").flatten()?.split_once(' ')?;
         let mut pairs = parameters.split(';').filter_map(|pair| pair.trim().split_once('='));
@@ -26,12 +26,12 @@ impl Track {
     }
 }
 
-/// What a track is encoded with.
+/// The codec of a track.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Codec {
     H264,
     H265,
-    /// Any other, by the name that the real server's API gives it.
+    /// Any other codec, with the name that the MediaMTX API uses for it.
     Other(String),
 }
 
@@ -56,8 +56,8 @@ impl Codec {
         }
     }
 
-    /// Whether decoding can begin with this RTP payload: parameter sets or the begin of a keyframe (RFC 6184, RFC
-    /// 7798). Always, where every packet stands for itself.
+    /// Returns whether decoding can start at this RTP payload. For video that means parameter sets or the start of a
+    /// keyframe (RFC 6184, RFC 7798). For other codecs every packet qualifies.
     pub(super) fn starts_decoding(&self, payload: &[u8]) -> bool {
         match self {
             Codec::H264 => starts_h264(payload),
@@ -89,7 +89,8 @@ fn starts_h265(payload: &[u8]) -> bool {
     }
 }
 
-/// NAL units that stand behind their length of two bytes; none is empty.
+/// Iterates over the NAL units of an aggregation packet, each of which has a two-byte length prefix. Never yields an
+/// empty unit.
 pub(super) fn aggregated(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, tail) = rest.split_first_chunk::<2>()?;
@@ -99,21 +100,21 @@ pub(super) fn aggregated(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The tracks of an SDP, in its order.
+/// Parses the tracks of an SDP, in order.
 ///
 /// # Errors
 ///
-/// When it is no SDP, or has no track, or too many, or one that is not RTP/AVP.
+/// Fails if the SDP is invalid, has no tracks or too many, or has a track that is not RTP/AVP.
 pub(super) fn tracks(sdp: &[u8]) -> anyhow::Result<Vec<Track>> {
-    let session = Session::parse(sdp).context("the SDP cannot be read")?;
+    let session = Session::parse(sdp).context("cannot parse the SDP")?;
     ensure!((1..=MAX_TRACKS).contains(&session.medias.len()), "the SDP has {} tracks", session.medias.len());
     session
         .medias
         .into_iter()
         .map(|media| {
-            ensure!(media.proto.starts_with("RTP/AVP"), "a track is sent by {}, not RTP/AVP", media.proto);
+            ensure!(media.proto.starts_with("RTP/AVP"), "a track uses {} instead of RTP/AVP", media.proto);
             let attribute = |name| media.get_first_attribute_value(name).flatten();
-            // `96 H264/90000` or `97 mpeg4-generic/44100/1`; static payload types may go without.
+            // For example `96 H264/90000` or `97 mpeg4-generic/44100/1`. Static payload types may have no rtpmap.
             let rtpmap = attribute("rtpmap").and_then(|map| map.split_once(' ')).map_or("", |(_, map)| map);
             let mut parts = rtpmap.split('/');
             let encoding = parts.next().unwrap_or_default();
@@ -128,7 +129,7 @@ pub(super) fn tracks(sdp: &[u8]) -> anyhow::Result<Vec<Track>> {
         .collect()
 }
 
-/// The SDP that readers get: track `n` has the control `trackID=n`.
+/// Builds the SDP for readers. Track `n` has the control attribute `trackID=n`.
 pub(super) fn describe(tracks: &[Track]) -> Vec<u8> {
     let mut sdp = String::from("v=0\r\no=- 0 0 IN IP4 127.0.0.1\r\ns=No Name\r\nc=IN IP4 0.0.0.0\r\nt=0 0\r\n");
     for (index, track) in tracks.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! What is written to a connection; what comes is read as the relay reads it.
+//! Writes RTSP messages and interleaved packets to a connection. Incoming messages are parsed with the relay's reader,
+//! which this module re-exports.
 
 use std::{io, time::Duration};
 
@@ -10,17 +11,17 @@ use tokio::{
 
 pub(super) use mtxfleet_fanout::message::{Headers, Incoming, MessageReader, interleaved};
 
-/// Messages taken from a queue at a time, to be written with one call.
+/// The maximum number of queued messages combined into one write.
 const BATCH: usize = 64;
 
-/// Something to be sent.
+/// An RTSP message or an interleaved packet that is waiting to be sent.
 #[derive(Debug)]
 pub(super) enum Outgoing {
     Message(Vec<u8>),
     Data { channel: u8, data: Bytes },
 }
 
-/// Writes what comes in `queue`, until the queue is closed, the connection fails, or one write takes `timeout`.
+/// Writes the messages from `queue` until it is closed, the connection fails, or a write takes longer than `timeout`.
 pub(super) async fn write_all(
     mut to: impl AsyncWrite + Unpin,
     mut queue: mpsc::Receiver<Outgoing>,
@@ -34,7 +35,7 @@ pub(super) async fn write_all(
             match message {
                 Outgoing::Message(message) => bytes.extend_from_slice(&message),
                 Outgoing::Data { channel, data } => {
-                    // Packets come from RTSP, whose length field has 16 bits.
+                    // The packet arrived over RTSP, so its length fits in 16 bits.
                     let length = (data.len() as u16).to_be_bytes();
                     bytes.extend_from_slice(&[b'$', channel, length[0], length[1]]);
                     bytes.extend_from_slice(&data);
@@ -48,7 +49,7 @@ pub(super) async fn write_all(
         .await
         {
             Ok(written) => written?,
-            Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "the client takes no data")),
+            Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "the client is not accepting data")),
         }
     }
     to.shutdown().await

@@ -1,5 +1,5 @@
-//! `/metrics` in the text format of Prometheus, with the names of MediaMTX 1.20.1 and its filters `type`, `path` and
-//! `rtsp_session`. The deprecated names are left out.
+//! Serves `/metrics` in the Prometheus text format, with the metric names of MediaMTX 1.20.1 and its filters `type`,
+//! `path` and `rtsp_session`. Deprecated metrics are omitted.
 
 use std::{
     collections::HashMap,
@@ -22,7 +22,6 @@ use super::{
     paths::{Phase, Server},
 };
 
-/// `/metrics`.
 pub(super) fn router(server: Arc<Server>) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
@@ -35,7 +34,7 @@ async fn metrics(State(server): State<Arc<Server>>, Query(filter): Query<HashMap
     let kind = filter.get("type").map(String::as_str).unwrap_or_default();
     let (path, session) = (filter.get("path"), filter.get("rtsp_session"));
     let mut text = String::new();
-    // A filter for one kind leaves the others out, as in the real one.
+    // As in MediaMTX, a filter on one kind of metric omits the other kinds.
     if matches!(kind, "" | "paths") && session.is_none() {
         paths(&server, path, &mut text);
     }
@@ -52,7 +51,7 @@ fn paths(server: &Server, only: Option<&String>, text: &mut String) {
         let name = &path.name;
         let readers = path.readers().len();
         let reader_type = if readers > 0 { "rtspSession" } else { "" };
-        // Names and ids hold no character that would have to be escaped. Writing to a string does not fail.
+        // Names and IDs never need escaping, and writing to a string cannot fail.
         let _ = writeln!(text, "paths{{name=\"{name}\",state=\"{state}\"}} 1");
         let _ =
             writeln!(text, "paths_readers{{name=\"{name}\",readerType=\"{reader_type}\",state=\"{state}\"}} {readers}");

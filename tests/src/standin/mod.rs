@@ -1,20 +1,22 @@
-//! A small stand-in for MediaMTX, for machines where the real one cannot be had.
+//! A mock MediaMTX server, for machines where the real one is not available.
 //!
-//! It serves RTSP over TCP (publish, read, pull on demand with redirects), the control API and the metrics that the
-//! agent uses, and a rolling recording of video, from the same `mediamtx.yml` as the real server. It behaves as MediaMTX 1.20.1 was seen to, and
-//! `tests/contract.rs` holds both to the same tests. What it leaves out: every other protocol, recording of
-//! sound, UDP, TLS beyond `rtspEncryption: optional`, changes of the file beyond users,
-//! configuration by API beyond paths, hooks, splitting of large RTP packets, jitter and loss figures.
+//! It reads the same `mediamtx.yml` and serves RTSP over TCP (publishing, reading, and pulling on demand with
+//! redirects), the parts of the control API and metrics that the agent uses, and a rolling video recording. It imitates
+//! MediaMTX 1.20.1, and `tests/contract` runs the same tests against both servers.
+//!
+//! It does not support other protocols, UDP, audio recording, TLS modes other than `rtspEncryption: optional`,
+//! reloading anything but users, API changes to anything but paths, hooks, splitting of large RTP packets, or jitter
+//! and loss metrics.
 //!
 //! ```text
 //!  publisher --> session --+                         +--> reader's queue --> session --> reader
 //!                          +--> path --> stream -----+
 //!  source <----- pull -----+                         +--> reader's queue --> session --> reader
-//!                            ^        api, metrics: what paths and sessions there are
+//!                            ^        api, metrics: list the paths and sessions
 //! ```
 //!
-//! Everything runs on one thread; locks are held for a few instructions and never across an `await`. Connections,
-//! messages, tracks and queues are bounded by the constants beside them.
+//! Everything runs on one thread. Locks are held briefly and never across an `await`. Connections, messages, tracks and
+//! queues all have fixed limits.
 
 pub mod config;
 mod media;
@@ -39,20 +41,20 @@ use paths::Server;
 
 pub use pull::STILL;
 
-/// RTSP connections at a time; further ones wait in the listen queue.
+/// The maximum number of concurrent RTSP connections. Further clients wait in the listen queue.
 const MAX_CONNECTIONS: usize = 2_000;
 
-/// After a failed accept, so that a lack of descriptors does not keep the processor busy.
+/// The pause after a failed accept, which avoids a busy loop when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// What `/v3/info` says: the version whose behaviour is imitated, marked.
+/// The version that `/v3/info` reports: the imitated release, with a suffix that marks the mock.
 pub const VERSION: &str = "v1.20.1-standin";
 
-/// Serves `config` until an error ends it.
+/// Runs the server until an error occurs.
 ///
 /// # Errors
 ///
-/// When an address cannot be bound.
+/// Fails if an address cannot be bound.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let rtsp = listen("rtspAddress", &config.rtsp_address).await?;
     let rtsps = match config.rtsps.clone() {
@@ -65,7 +67,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let metrics = listen_if("metricsAddress", config.metrics_address.as_deref()).await?;
     let playback = listen_if("playbackAddress", config.playback_address.as_deref()).await?;
     for protocol in config.unserved() {
-        tracing::warn!("{protocol} is on in the configuration and not served by the stand-in");
+        tracing::warn!("{protocol} is enabled in the configuration, but the mock server does not support it");
     }
     let server = Server::new(config);
     if let Some(listener) = api {
@@ -94,13 +96,13 @@ async fn serve_rtsp(server: Arc<Server>, rtsp: TcpListener, tls: Option<TlsAccep
         let (socket, peer) = match rtsp.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Out of descriptors, or the peer has gone already: neither is a reason to stop serving the others.
+                // File descriptors ran out or the peer has already gone. Keep serving the other clients.
                 tracing::warn!("accept: {error}");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
-        // Packets are small, and a viewer wants them now.
+        // Send small packets immediately instead of batching them.
         let _ = socket.set_nodelay(true);
         let (server, tls) = (server.clone(), tls.clone());
         tokio::spawn(async move {

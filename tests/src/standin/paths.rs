@@ -1,8 +1,8 @@
-//! Which paths and sessions there are: what the API lists, and what a new reader finds.
+//! The mock server's table of paths and sessions, which the API lists and new readers look up.
 //!
-//! A published path exists while it has a publisher. One that is pulled on demand comes with its first reader and
-//! stays listed, idle, when its source has ended, could not be started in time, or was not needed for a while: the next
-//! reader starts it again. So does the real server.
+//! As in MediaMTX, a published path exists while it has a publisher. An on-demand path is created by its first reader.
+//! It stays listed as idle after its source ends, fails to start or has no readers, and the next reader starts it
+//! again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,18 +27,18 @@ use super::{
     stream::{Counters, Stream},
 };
 
-/// Pulls that wait for a source are bounded by this, whatever names readers think of.
+/// Limits the number of on-demand pulls that readers can start by requesting arbitrary names.
 const MAX_PATHS: usize = 4_096;
 
-/// The state of the stand-in.
+/// The shared state of the mock server.
 #[derive(Debug)]
 pub(super) struct Server {
     pub(super) config: Config,
     pub(super) started: SystemTime,
     paths: Mutex<BTreeMap<String, Arc<Path>>>,
-    /// As in the file at the start, then as the API changed it.
+    /// The path settings from the file, with any changes made through the API.
     configured: Mutex<Vec<Arc<PathConf>>>,
-    /// What ends the pull of each path that is pulled all the time.
+    /// A token that stops the pull, for each path that is always pulled.
     pulls: Mutex<BTreeMap<String, CancellationToken>>,
     sessions: Mutex<BTreeMap<Uuid, Arc<SessionRecord>>>,
 }
@@ -48,31 +48,31 @@ pub(super) struct Server {
 pub(super) struct Path {
     pub(super) name: String,
     pub(super) conf_name: String,
-    /// The session that publishes, and what ends its connection; `None` when the stream is pulled.
+    /// The publishing session and a token that disconnects it, or `None` if the stream is pulled.
     pub(super) publisher: Option<(Uuid, CancellationToken)>,
     pub(super) counters: Arc<Counters>,
     pub(super) phase: watch::Sender<Phase>,
     readers: Mutex<BTreeSet<Uuid>>,
-    /// For a pull on demand: how long it outlives its last reader.
+    /// How long an on-demand pull continues after its last reader leaves.
     close_after: Option<Duration>,
-    /// Told to the pull when nobody has read for long enough.
+    /// Notifies the pull when the path has had no readers for `close_after`.
     pub(super) unneeded: Notify,
-    /// Counts changes of readers, so that a timer set before the latest one does nothing.
+    /// Counts changes to the set of readers, so that a timer started before the latest change is ignored.
     changes: AtomicU64,
 }
 
-/// How far a path's source is.
+/// The state of a path's source.
 #[derive(Debug, Clone)]
 pub(super) enum Phase {
-    /// Not asked for, or over.
+    /// The source has not been requested, or has ended.
     Idle,
-    /// Being started.
+    /// The source is starting.
     Waiting,
-    /// Delivering.
+    /// The source is sending media.
     Ready { stream: Arc<Stream>, since: SystemTime },
 }
 
-/// What the API shows of an RTSP session.
+/// An RTSP session as the API reports it.
 #[derive(Debug)]
 pub(super) struct SessionRecord {
     pub(super) id: Uuid,
@@ -80,12 +80,12 @@ pub(super) struct SessionRecord {
     pub(super) created: SystemTime,
     pub(super) peer: SocketAddr,
     pub(super) counters: Arc<Counters>,
-    /// Ends the connection.
+    /// Cancelling this token closes the connection.
     pub(super) kick: CancellationToken,
     pub(super) shown: Mutex<Shown>,
 }
 
-/// The part of a session that changes.
+/// The mutable fields of a session in the API.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Shown {
     pub(super) state: &'static str,
@@ -107,7 +107,7 @@ impl Server {
         })
     }
 
-    /// Whether somebody may do something, and whether it makes sense to ask for credentials when not.
+    /// Checks a client's permission. The error says whether to challenge the client for credentials.
     pub(super) fn authorize(
         &self,
         action: Action,
@@ -121,7 +121,7 @@ impl Server {
         }
     }
 
-    /// Starts the sources that are pulled all the time.
+    /// Starts the sources that are always pulled.
     pub(super) fn start_persistent_sources(self: &Arc<Self>) {
         for conf in self.configured().iter().filter(|conf| conf.is_persistent()) {
             self.start_pull(conf);
@@ -143,7 +143,7 @@ impl Server {
         });
     }
 
-    /// The configuration of paths, in the order in which they are tried.
+    /// Returns the path settings in matching order.
     pub(super) fn configured(&self) -> Vec<Arc<PathConf>> {
         lock(&self.configured).clone()
     }
@@ -152,7 +152,7 @@ impl Server {
         config::find_path(&lock(&self.configured), name, query)
     }
 
-    /// Puts a path's settings in the place of those that it had, if any; what was there ends.
+    /// Adds or replaces a path's settings, and stops any stream on that path.
     pub(super) fn configure(self: &Arc<Self>, conf: PathConf) {
         self.unconfigure(&conf.name);
         if let Some(former) = self.path(&conf.name) {
@@ -172,7 +172,7 @@ impl Server {
         }
     }
 
-    /// Takes a path's settings away; what was there ends. False when there were none.
+    /// Removes a path's settings and stops its stream. Returns `false` if the path was not configured.
     pub(super) fn unconfigure(&self, name: &str) -> bool {
         let mut configured = lock(&self.configured);
         let before = configured.len();
@@ -191,13 +191,12 @@ impl Server {
         was_there
     }
 
-    /// The stream of a path, for a reader: at once when the path is ready, when its source delivers where that is
-    /// pulled on demand.
+    /// Returns a path's stream for a reader. If the path is pulled on demand, this starts the source and waits for it.
     ///
     /// # Errors
     ///
-    /// The status to answer with, as MediaMTX does: 404 when nobody publishes, 400 when the name is not configured or
-    /// the source did not start in time.
+    /// Returns the status that MediaMTX would send: 404 if there is no publisher, and 400 if the name is not configured
+    /// or the source did not start in time.
     pub(super) async fn stream_for(
         self: &Arc<Self>,
         name: &str,
@@ -216,7 +215,7 @@ impl Server {
         }
         let mut phase = path.phase.subscribe();
         let reached = if path.close_after.is_some() {
-            // Ends within the start timeout.
+            // The pull leaves `Waiting` within the start timeout.
             phase.wait_for(|phase| !matches!(phase, Phase::Waiting)).await.map(|phase| phase.clone())
         } else {
             Ok(phase.borrow().clone())
@@ -231,11 +230,11 @@ impl Server {
         }
     }
 
-    /// Puts a publisher's stream on a path; one that was there is ended, as with `overridePublisher`.
+    /// Attaches a publisher's stream to a path. Any previous publisher is disconnected, as with `overridePublisher`.
     ///
     /// # Errors
     ///
-    /// 400 when the path is not configured, or is one that is pulled.
+    /// Returns 400 if the path is not configured or is pulled from a source.
     pub(super) fn publish(
         &self,
         session: &SessionRecord,
@@ -259,13 +258,13 @@ impl Server {
         Ok((path, stream))
     }
 
-    /// A stream that delivers from now on, recorded where that is set.
+    /// Creates a stream for a path, with a recorder if the path is recorded.
     pub(super) fn stream(&self, path: &Path, conf: &PathConf, tracks: Vec<Track>) -> Stream {
         let recorder = conf.recording.as_ref().and_then(|settings| Recorder::new(settings, &path.name, &tracks));
         Stream::new(tracks, path.counters.clone(), conf.absolute_timestamp, recorder)
     }
 
-    /// How a path is recorded, whether it is there now or not.
+    /// Returns the recording settings for a path name, even if the path is not active.
     pub(super) fn recording_of(&self, name: &str) -> Option<recording::Settings> {
         self.conf(name, "")?.0.recording.clone()
     }
@@ -280,7 +279,7 @@ impl Server {
         Ok(path)
     }
 
-    /// Takes a publisher's path away and closes its readers. Without effect when another one has its name by now.
+    /// Removes a path and disconnects its readers. A newer path with the same name is not affected.
     pub(super) fn end(&self, path: &Arc<Path>) {
         let mut paths = lock(&self.paths);
         if paths.get(&path.name).is_some_and(|listed| Arc::ptr_eq(listed, path)) {
@@ -294,7 +293,7 @@ impl Server {
         lock(&self.paths).get(name).cloned()
     }
 
-    /// By name.
+    /// Returns all paths, sorted by name.
     pub(super) fn paths(&self) -> Vec<Arc<Path>> {
         lock(&self.paths).values().cloned().collect()
     }
@@ -311,7 +310,7 @@ impl Server {
         lock(&self.sessions).get(&id).cloned()
     }
 
-    /// Oldest first.
+    /// Returns all sessions, oldest first.
     pub(super) fn sessions(&self) -> Vec<Arc<SessionRecord>> {
         let mut sessions: Vec<_> = lock(&self.sessions).values().cloned().collect();
         sessions.sort_by_key(|session| session.created);
@@ -328,7 +327,7 @@ impl Server {
         self.close_when_idle(path);
     }
 
-    /// Ends a pull on demand that has no reader by the time it may be closed.
+    /// Starts a timer that stops an on-demand pull if it still has no readers after `close_after`.
     fn close_when_idle(&self, path: &Arc<Path>) {
         let Some(close_after) = path.close_after else { return };
         let change = path.changes.fetch_add(1, Relaxed) + 1;
@@ -345,7 +344,7 @@ impl Server {
     }
 }
 
-/// Not allowed; `ask`: no credentials were given.
+/// A failed authorization. `challenge` is set if the client sent no credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Unauthorized {
     pub(super) ask: bool,
@@ -371,7 +370,7 @@ impl Path {
         }
     }
 
-    /// Goes from idle to waiting; false when it was not idle. A timer set for the last readers ends nothing any more.
+    /// Moves the path from idle to waiting and invalidates any close timer. Returns `false` if the path was not idle.
     fn leave_idle(&self) -> bool {
         self.changes.fetch_add(1, Relaxed);
         self.phase.send_if_modified(|phase| {
@@ -383,19 +382,19 @@ impl Path {
         })
     }
 
-    /// The source delivers now.
+    /// Marks the source as sending media.
     pub(super) fn set_ready(&self, stream: Arc<Stream>) {
         self.phase.send_replace(Phase::Ready { stream, since: SystemTime::now() });
     }
 
-    /// The source delivers no longer: readers are closed.
+    /// Marks the source as stopped and disconnects the readers.
     pub(super) fn set_not_ready(&self, phase: Phase) {
         if let Phase::Ready { stream, .. } = self.phase.send_replace(phase) {
             stream.close();
         }
     }
 
-    /// The sessions that read.
+    /// Returns the IDs of the reading sessions.
     pub(super) fn readers(&self) -> Vec<Uuid> {
         lock(&self.readers).iter().copied().collect()
     }

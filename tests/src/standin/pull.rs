@@ -1,7 +1,7 @@
-//! The client that pulls a stream from another server, over TCP, following redirects.
+//! The mock server's RTSP client, which pulls a stream from another server over TCP and follows redirects.
 //!
-//! Timing is that of MediaMTX 1.20.1: a source that cannot be had is asked again after 5 s; one on demand that was up
-//! and ended takes its path with it, and the next reader starts it anew.
+//! The timing matches MediaMTX 1.20.1. A source that fails to start is retried after 5 s. An on-demand source that ends
+//! leaves its path idle until the next reader arrives.
 
 use std::{
     sync::Arc,
@@ -30,19 +30,19 @@ use super::{
     stream::Stream,
 };
 
-/// Before a source that failed is asked again.
+/// The delay before a failed source is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// The real one has no limit, and loops for ever between two servers that redirect to each other.
+/// MediaMTX has no such limit, and loops forever between two servers that redirect to each other.
 const MAX_REDIRECTS: usize = 10;
 
-/// Set by SIGUSR1: what is pulled is not handed on any more, as behind a network that swallows packets.
+/// While set, pulled packets are dropped, as on a network that loses everything. SIGUSR1 sets it.
 pub static STILL: AtomicBool = AtomicBool::new(false);
 
-/// Half of the session timeout that most servers give (60 s).
+/// Half of the usual session timeout of 60 s.
 const KEEPALIVE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Pulls until the source ends or is not needed, or could not be started within its time; then the path is idle.
+/// Pulls until the source ends, has no readers, or fails to start in time, and then marks the path as idle.
 pub(super) async fn run_on_demand(server: Arc<Server>, path: Arc<Path>, conf: Arc<PathConf>, url: String) {
     let give_up = Instant::now() + conf.start_timeout;
     let pulling = async {
@@ -62,12 +62,12 @@ pub(super) async fn run_on_demand(server: Arc<Server>, path: Arc<Path>, conf: Ar
     };
     tokio::select! {
         () = pulling => {}
-        () = path.unneeded.notified() => tracing::info!("path {}: not needed by anyone", path.name),
+        () = path.unneeded.notified() => tracing::info!("path {}: no readers remain", path.name),
     }
     path.set_not_ready(Phase::Idle);
 }
 
-/// Pulls for ever.
+/// Pulls forever, and reconnects after every failure.
 pub(super) async fn run_always(server: Arc<Server>, path: Arc<Path>, conf: &PathConf, url: String) {
     loop {
         match Source::start(&url, &conf.source_fingerprint, server.config.read_timeout).await {
@@ -83,11 +83,11 @@ async fn timeout_at<F: Future>(at: Instant, future: F) -> Option<F::Output> {
     tokio::time::timeout_at(at, future).await.ok()
 }
 
-/// A source that plays.
+/// A source that is playing.
 struct Source {
     connection: Connection,
     tracks: Vec<Track>,
-    /// The track of each RTP channel; RTCP has the next one.
+    /// The RTP channel of each track. RTCP uses the next channel.
     channels: Vec<u8>,
     url: Url,
 }
@@ -98,20 +98,20 @@ struct Connection {
     credentials: Option<String>,
     session: Option<String>,
     sequence: u32,
-    /// How long to wait for an answer.
+    /// How long to wait for a response.
     patience: Duration,
 }
 
 impl Source {
     /// Connects, follows redirects, sets up every track and plays.
     async fn start(url: &str, fingerprint: &str, patience: Duration) -> anyhow::Result<Source> {
-        let mut url = Url::parse(url).with_context(|| format!("{url} is no URL"))?;
+        let mut url = Url::parse(url).with_context(|| format!("{url} is not a valid URL"))?;
         let credentials = (!url.username().is_empty()).then(|| {
             let plain = format!("{}:{}", url.username(), url.password().unwrap_or_default());
             format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(plain))
         });
         for _ in 0..=MAX_REDIRECTS {
-            // Those in the redirect are ignored: the first ones are kept.
+            // Credentials in a redirect are ignored, and the original ones are reused.
             ensure!(url.set_username("").is_ok() && url.set_password(None).is_ok(), "{url} cannot be pulled");
             let mut at = url.clone();
             if url.scheme() == "rtsps" {
@@ -120,7 +120,7 @@ impl Source {
                 let door = tls.tunnel(url.host_str().unwrap_or_default(), url.port().unwrap_or(322)).await?;
                 at = Url::parse(&format!("rtsp://{door}"))?;
             }
-            ensure!(at.scheme() == "rtsp", "the source redirects to {url}, which is no rtsp://");
+            ensure!(at.scheme() == "rtsp", "the source redirects to {url}, which is not an rtsp:// URL");
             let mut connection = Connection::open(&at, credentials.clone(), patience).await?;
             connection.call(Method::Options, &url, &[]).await?;
             let accept = (headers::ACCEPT, "application/sdp".to_owned());
@@ -129,7 +129,7 @@ impl Source {
                 StatusCode::Ok => return Source::play(connection, url, &answer).await,
                 StatusCode::MovedPermanently | StatusCode::Found => {
                     let location = answer.text(&headers::LOCATION).context("a redirect without a Location")?;
-                    url = Url::parse(location).with_context(|| format!("redirected to {location}, no URL"))?;
+                    url = Url::parse(location).with_context(|| format!("redirected to {location}, which is not a valid URL"))?;
                 }
                 status => bail!("{url} answers {} {}", u16::from(status), answer.reason_phrase()),
             }
@@ -157,7 +157,7 @@ impl Source {
         Ok(Source { connection, tracks, channels, url })
     }
 
-    /// Makes the path ready and hands on what comes, until the source ends.
+    /// Marks the path as ready and forwards packets until the source ends.
     async fn deliver(mut self, server: &Server, path: &Path, conf: &PathConf) {
         let patience = server.config.read_timeout;
         let stream = Arc::new(server.stream(path, conf, self.tracks.clone()));
@@ -167,11 +167,11 @@ impl Source {
             tokio::select! {
                 message = timeout(patience, self.connection.reader.next()) => match message {
                     Ok(Ok(Some(Incoming::Data { channel, data }))) => self.hand_on(&stream, channel, data),
-                    // Answers to keepalives.
+                    // Responses to keepalive requests.
                     Ok(Ok(Some(_))) => {}
                     Ok(Ok(None)) => break tracing::info!("path {}: the source ended", path.name),
                     Ok(Err(error)) => break tracing::info!("path {}: the source failed: {error}", path.name),
-                    Err(_) => break tracing::info!("path {}: the source is silent", path.name),
+                    Err(_) => break tracing::info!("path {}: the source stopped sending data", path.name),
                 },
                 _ = keepalive.tick() => {
                     let request = self.connection.request(Method::GetParameter, &self.url, &[]);
@@ -218,12 +218,13 @@ impl Connection {
             request = request.header(name, value);
         }
         let mut bytes = Vec::new();
-        // Writing to memory does not fail.
+        // Writing to memory cannot fail.
         let _ = request.empty().write(&mut bytes);
         bytes
     }
 
-    /// Sends a request and waits for the answer. Packets that come before it are dropped: nothing plays yet.
+    /// Sends a request and waits for the response. Packets that arrive first are dropped, because playback has not
+    /// started.
     async fn call(
         &mut self,
         method: Method,
@@ -244,7 +245,7 @@ impl Connection {
     }
 }
 
-/// The URL of a track: `control` is one itself, or is put behind the base (RFC 2326, appendix C.1.1).
+/// Returns a track's URL. `control` is either absolute or relative to `base` (RFC 2326, appendix C.1.1).
 fn control_url(base: &str, control: &str) -> anyhow::Result<Url> {
     let url = match control {
         "" | "*" => base.to_owned(),
@@ -252,5 +253,5 @@ fn control_url(base: &str, control: &str) -> anyhow::Result<Url> {
         part if base.ends_with('/') => format!("{base}{part}"),
         part => format!("{base}/{part}"),
     };
-    Url::parse(&url).with_context(|| format!("the track's URL {url} is none"))
+    Url::parse(&url).with_context(|| format!("the track URL {url} is invalid"))
 }

@@ -1,4 +1,4 @@
-//! One RTSP connection of a publisher or reader, and its session.
+//! Handles one RTSP connection of a publisher or reader, and its session.
 //!
 //! ```text
 //!          ANNOUNCE            SETUP, RECORD
@@ -7,8 +7,8 @@
 //!   +------------> Prepared ------------> Playing
 //! ```
 //!
-//! TEARDOWN, a closed connection, a kick, the end of the path's source and silence end it from every state. A request
-//! that does not fit the state is answered 400 or 501 and changes nothing.
+//! In any state, the session ends on TEARDOWN, a closed connection, a kick, a timeout or the end of the path's source.
+//! A request that is invalid in the current state gets a 400 or 501 response and changes nothing.
 
 use std::{
     net::SocketAddr,
@@ -34,10 +34,10 @@ use super::{
     stream::{Reader, Stream},
 };
 
-/// A connection that neither plays nor publishes, and says nothing for this long, is closed.
+/// A connection that is neither playing nor publishing is closed after being idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Told to clients, in seconds: they keep the session alive more often than this.
+/// The session timeout announced to clients, in seconds.
 const SESSION_TIMEOUT: &str = "55";
 
 const LONGEST_PATH: usize = 512;
@@ -65,7 +65,7 @@ pub(super) async fn serve(
     tracing::info!("{peer}: {why:#}");
     let kicked = kick.is_cancelled();
     client.end();
-    // Drops the queue: the writer sends what is left, within its timeout, and closes.
+    // Dropping the client closes the queue. The writer then flushes it, within its timeout, and closes the socket.
     drop(client);
     if kicked {
         writer.abort();
@@ -92,7 +92,7 @@ enum Role {
     Playing { path: Arc<Path>, stream: Arc<Stream> },
 }
 
-/// An answer, and whether the connection ends with it.
+/// A response, and whether to close the connection after sending it.
 struct Answer {
     response: Response<Vec<u8>>,
     close: bool,
@@ -112,7 +112,7 @@ impl Client {
         Client { server, peer, queue, record, listed: false, user_agent: String::new(), role: Role::Idle }
     }
 
-    /// Handles messages until the connection ends, and says why it did.
+    /// Handles messages until the connection ends, and returns the reason.
     async fn run(&mut self, mut reader: MessageReader<impl AsyncRead + Unpin>) -> anyhow::Error {
         loop {
             let step = tokio::select! {
@@ -120,7 +120,7 @@ impl Client {
                     Ok(Ok(Some(message))) => self.handle(message).await,
                     Ok(Ok(None)) => Err(anyhow!("closed by the client")),
                     Ok(Err(error)) => Err(error.into()),
-                    Err(_) => Err(anyhow!("silent for too long")),
+                    Err(_) => Err(anyhow!("read timeout")),
                 },
                 () = source_ended(&self.role) => Err(anyhow!("the source ended")),
             };
@@ -133,7 +133,7 @@ impl Client {
     fn patience(&self) -> Duration {
         match self.role {
             Role::Publishing { .. } => self.server.config.read_timeout,
-            // A reader over TCP that is gone is noticed by writing to it.
+            // A dead TCP reader is detected when a write to it fails.
             Role::Playing { .. } => Duration::MAX,
             _ => IDLE_TIMEOUT,
         }
@@ -238,7 +238,7 @@ impl Client {
             _ => return self.refuse(StatusCode::BadRequest),
         };
         let Some(track) = track else { return self.refuse(StatusCode::NotFound) };
-        // At most 16 tracks, so the channels fit.
+        // There are at most 16 tracks, so the channel numbers fit in a byte.
         let (rtp, rtcp) = channels.unwrap_or((2 * track as u8, 2 * track as u8 + 1));
         let in_use = taken.iter().flatten().any(|(a, b)| [rtp, rtcp].contains(a) || [rtp, rtcp].contains(b));
         if in_use || rtp == rtcp {
@@ -252,7 +252,7 @@ impl Client {
         self.answer(StatusCode::Ok, &[(headers::TRANSPORT, &transport)])
     }
 
-    /// The first SETUP of a reader: finds the stream.
+    /// Looks up the stream on a reader's first SETUP.
     async fn prepare(&mut self, request: &Request<Vec<u8>>) -> Result<(), Answer> {
         let (path, query) = target(request).ok_or_else(|| self.refuse(StatusCode::BadRequest))?;
         self.authorize(Action::Read, &path, request)?;
@@ -306,7 +306,7 @@ impl Client {
         self.answer(StatusCode::Ok, &[(headers::RTP_INFO, &info)])
     }
 
-    /// After the answer to PLAY is queued, so that no packet goes before it.
+    /// Subscribes to the stream. Call this after the PLAY response is queued, so that no packet precedes the response.
     fn start_playing(&mut self) {
         self.role = match std::mem::replace(&mut self.role, Role::Idle) {
             Role::Prepared { path, stream, channels } => {
@@ -322,7 +322,7 @@ impl Client {
         };
     }
 
-    /// Interleaved data: a publisher's packets, or a reader's reports.
+    /// Handles interleaved data, which is either a publisher's packets or a reader's RTCP reports.
     fn take(&mut self, channel: u8, data: bytes::BytesMut) {
         let Role::Publishing { stream, channels, .. } = &self.role else {
             self.record.counters.received(data.len(), true);
@@ -349,7 +349,7 @@ impl Client {
         self.server.authorize(action, path, credentials.as_ref(), ip).map_err(|unauthorized| {
             let ask = (headers::WWW_AUTHENTICATE, "Basic realm=\"ipcam\"");
             let answer = self.answer(StatusCode::Unauthorized, &[ask]);
-            // Wrong ones end the connection, so that guessing takes time.
+            // Wrong credentials close the connection, which slows down guessing.
             if unauthorized.ask { answer } else { answer.closing() }
         })?;
         if let Some(credentials) = credentials {
@@ -358,7 +358,7 @@ impl Client {
         Ok(())
     }
 
-    /// Makes the session known to the API.
+    /// Adds the session to the API's list.
     fn list(&mut self, path: &str, query: &str, state: &'static str) {
         let user_agent = self.user_agent.clone();
         self.record.show(|shown| {
@@ -384,12 +384,12 @@ impl Client {
         Answer { response, close: false }
     }
 
-    /// An error after which MediaMTX closes the connection.
+    /// Returns an error response that also closes the connection, as MediaMTX does.
     fn refuse(&self, status: StatusCode) -> Answer {
         self.answer(status, &[]).closing()
     }
 
-    /// Leaves the path and the lists.
+    /// Detaches the session from its path and removes it from the API's list.
     fn end(&mut self) {
         match std::mem::replace(&mut self.role, Role::Idle) {
             Role::Publishing { path, .. } => self.server.end(&path),
@@ -417,8 +417,8 @@ async fn source_ended(role: &Role) {
     }
 }
 
-/// Path and query of the request's URL. The track's control may stand behind either of them. `None` when the path is
-/// empty, too long, or has characters that MediaMTX does not allow in names.
+/// Returns the path and query of the request's URL, without the track suffix that may follow either. Returns `None` if
+/// the path is empty, too long, or has characters that MediaMTX does not allow.
 fn target(request: &Request<Vec<u8>>) -> Option<(String, String)> {
     let url = request.request_uri()?;
     let without_track = |part: &str| match (request.method(), part.rsplit_once('/')) {
@@ -431,10 +431,10 @@ fn target(request: &Request<Vec<u8>>) -> Option<(String, String)> {
     sound.then(|| (path, without_track(url.query().unwrap_or_default())))
 }
 
-/// The track that a reader's SETUP is for; the first where it does not say.
+/// Returns the track that a reader's SETUP selects, or the first track if the URL names none.
 fn track_id(url: &str) -> Option<usize> {
     match url.rsplit_once("/trackID=") {
-        // `cam1/trackID=0?a=b` is sent, too.
+        // Some clients send `cam1/trackID=0?a=b`.
         Some((_, id)) => id.split('?').next()?.parse().ok(),
         None => Some(0),
     }

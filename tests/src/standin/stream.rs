@@ -1,8 +1,8 @@
-//! A stream: packets of one source, handed to the queue of every reader.
+//! Fans out the packets of one source to the queue of every reader.
 //!
-//! RTP goes through unchanged but for the SSRC. A reader joins with the next packet, be that in the middle of an access
-//! unit. Video starts at its first keyframe; where the source's wall time is asked for, every track starts with the
-//! first packet after it is known. All as in MediaMTX 1.20.1 (`internal/protocols/rtsp/to_stream.go`).
+//! The behaviour follows MediaMTX 1.20.1 (`internal/protocols/rtsp/to_stream.go`). RTP packets are unchanged except for
+//! the SSRC. A reader starts with the next packet, even in the middle of an access unit. A video track starts at its
+//! first keyframe. With `useAbsoluteTimestamp`, each track starts only after the source's wall-clock time is known.
 
 use std::{
     sync::{
@@ -23,16 +23,16 @@ use super::{
     recording::Recorder,
 };
 
-/// Between two sender reports to one reader. MediaMTX's own pace; the first follows the first packet.
+/// The interval between sender reports to one reader, as in MediaMTX. The first report follows the first packet.
 const SENDER_REPORT_PERIOD: Duration = Duration::from_secs(10);
 
-/// From 1900, where NTP begins, to 1970.
+/// The seconds between the NTP epoch (1900) and the Unix epoch.
 const NTP_UNIX_OFFSET: u64 = 2_208_988_800;
 
 const RTP_HEADER: usize = 12;
 const RTCP_SENDER_REPORT: u8 = 200;
 
-/// What went through one session or path. Bytes are those of RTP and RTCP packets.
+/// Traffic counters of one session or path. The byte counts include both RTP and RTCP.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     pub(super) inbound_bytes: AtomicU64,
@@ -56,20 +56,20 @@ impl Counters {
     }
 }
 
-/// Who reads a stream, and where its packets go.
+/// A session that reads the stream, and the queue for its packets.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) session: Uuid,
-    /// For each track the RTP channel, where it was set up; RTCP goes to the next one.
+    /// The RTP and RTCP channels of each track, or `None` if the track was not set up.
     pub(super) channels: Vec<Option<(u8, u8)>>,
     pub(super) queue: mpsc::Sender<Outgoing>,
     pub(super) counters: Arc<Counters>,
 }
 
-/// A source's tracks while it delivers.
+/// The tracks and readers of an active source.
 #[derive(Debug)]
 pub(super) struct Stream {
-    /// Cancelled when the source ends: its readers are closed at once.
+    /// Cancelled when the source ends, which disconnects its readers.
     pub(super) closed: CancellationToken,
     pub(super) tracks: Vec<Track>,
     path: Arc<Counters>,
@@ -81,19 +81,19 @@ pub(super) struct Stream {
 struct Inner {
     tracks: Vec<TrackState>,
     readers: Vec<JoinedReader>,
-    /// Goes with the stream, whoever still holds that.
+    /// Dropped when the stream closes, even if other tasks still hold the stream.
     recorder: Option<Recorder>,
 }
 
 #[derive(Debug)]
 struct TrackState {
     ssrc: u32,
-    /// False until the first packet that decoding can start with.
+    /// False until the first packet at which decoding can start.
     started: bool,
     last: Option<LastPacket>,
     packets: u32,
     octets: u32,
-    /// The source's latest pair of wall time (NTP, 32.32 bits) and RTP timestamp.
+    /// The NTP time (32.32 fixed point) and RTP timestamp from the source's latest sender report.
     source_clock: Option<(u64, u32)>,
 }
 
@@ -106,12 +106,13 @@ struct LastPacket {
 #[derive(Debug)]
 struct JoinedReader {
     to: Reader,
-    /// Per track, when the next sender report is due.
+    /// When the next sender report is due, for each track.
     reports_due: Vec<Instant>,
 }
 
 impl Stream {
-    /// A stream that starts now. `absolute_timestamp`: tell readers the source's wall time rather than our own.
+    /// Creates a stream. If `absolute_timestamp` is set, sender reports carry the source's wall-clock time instead of
+    /// this server's.
     pub(super) fn new(
         tracks: Vec<Track>,
         path: Arc<Counters>,
@@ -119,7 +120,7 @@ impl Stream {
         recorder: Option<Recorder>,
     ) -> Self {
         let state = |track: &Track| TrackState {
-            // The low bits of a random UUID.
+            // A UUID serves as the source of randomness.
             ssrc: Uuid::new_v4().as_u128() as u32,
             started: matches!(track.codec, Codec::Other(_)),
             last: None,
@@ -132,35 +133,34 @@ impl Stream {
         Stream { closed, tracks, path, absolute_timestamp, inner: Mutex::new(inner) }
     }
 
-    /// The SDP for readers.
+    /// Returns the SDP for readers.
     pub(super) fn describe(&self) -> Vec<u8> {
         media::describe(&self.tracks)
     }
 
-    /// The SSRC that packets of a track carry.
+    /// Returns the SSRC of a track's packets.
     pub(super) fn ssrc(&self, track: usize) -> u32 {
         self.lock().tracks[track].ssrc
     }
 
-    /// The sequence number of the next packet and the timestamp of the last one, for `RTP-Info`; `None` before the
-    /// first.
+    /// Returns the next sequence number and the last timestamp for `RTP-Info`, or `None` before the first packet.
     pub(super) fn next_packet(&self, track: usize) -> Option<(u16, u32)> {
         let last = self.lock().tracks[track].last?;
         Some((last.sequence.wrapping_add(1), last.timestamp))
     }
 
-    /// Lets a reader have packets, from the next one of each track on.
+    /// Adds a reader, which receives each track from its next packet.
     pub(super) fn add_reader(&self, reader: Reader) {
         let reports_due = vec![Instant::now(); self.tracks.len()];
         self.lock().readers.push(JoinedReader { to: reader, reports_due });
     }
 
-    /// Ends that. Without effect when it is not there.
+    /// Removes a reader, if it is present.
     pub(super) fn remove_reader(&self, session: Uuid) {
         self.lock().readers.retain(|reader| reader.to.session != session);
     }
 
-    /// Takes an RTP packet from the source. One that is no RTP is dropped.
+    /// Forwards an RTP packet from the source. Invalid packets are dropped.
     pub(super) fn write_rtp(&self, track: usize, mut packet: BytesMut) {
         self.path.received(packet.len(), false);
         let Some(header) = rtp_header(&packet) else { return };
@@ -198,7 +198,7 @@ impl Stream {
         }
     }
 
-    /// Takes an RTCP packet from the source, and notes the wall time in it.
+    /// Handles an RTCP packet from the source, and stores the wall-clock time of a sender report.
     pub(super) fn write_rtcp(&self, track: usize, packet: &[u8]) {
         self.path.received(packet.len(), true);
         if let [_, RTCP_SENDER_REPORT, _, _, _, _, _, _, rest @ ..] = packet
@@ -209,7 +209,7 @@ impl Stream {
         }
     }
 
-    /// The source has ended: readers are closed, and what was recorded is complete.
+    /// Disconnects the readers and finishes the recording, after the source has ended.
     pub(super) fn close(&self) {
         self.lock().recorder = None;
         self.closed.cancel();
@@ -231,21 +231,22 @@ impl Reader {
             Err(mpsc::error::TrySendError::Full(_)) if !rtcp => {
                 self.counters.outbound_discarded.fetch_add(1, Relaxed);
             }
-            // A report that will come again, or a connection that is ending.
+            // Either a sender report was dropped, and will be repeated, or the connection is closing.
             Err(_) => {}
         }
     }
 }
 
 impl TrackState {
-    /// A sender report (RFC 3550, section 6.4.1) for the latest packet. `None` while the source's time is not known.
+    /// Builds a sender report (RFC 3550, section 6.4.1) for the latest packet, or returns `None` if the source's time
+    /// is not yet known.
     fn sender_report(&self, absolute: bool, clock_rate: u32) -> Option<Bytes> {
         let last = self.last?;
         let ntp = match absolute {
             false => ntp_now(),
             true => {
                 let (ntp, rtp) = self.source_clock?;
-                // Timestamps of B-frames run backwards, so the difference has a sign.
+                // The difference is signed, because B-frame timestamps go backwards.
                 let ticks = i64::from(last.timestamp.wrapping_sub(rtp) as i32);
                 ntp.wrapping_add_signed((ticks << 32) / i64::from(clock_rate))
             }
@@ -269,7 +270,7 @@ fn rtp_header(packet: &[u8]) -> Option<LastPacket> {
     })
 }
 
-/// What follows the header, its contributing sources and its extension. Padding is left in.
+/// Returns the bytes after the RTP header, CSRC list and extension. Padding is not removed.
 fn payload(packet: &[u8]) -> &[u8] {
     let mut start = RTP_HEADER + 4 * usize::from(packet[0] & 0x0f);
     if packet[0] & 0x10 != 0 {

@@ -1,4 +1,5 @@
-//! For tests only: the real programs beside which an agent runs, on addresses of their own, gone with the test.
+//! Test helpers that run the services an agent depends on. Each service listens on its own address and stops when the
+//! test ends.
 
 pub mod memory;
 pub mod real_server;

@@ -1,10 +1,10 @@
-//! How much memory a test takes.
+//! Measures the peak memory use of a test.
 
 use std::process::Command;
 
 const ALONE: &str = "MTXFLEET_TEST_ALONE";
 
-/// Starts the test of this name again: in a process of its own no other one takes memory.
+/// Runs the named test in a process of its own, so that other tests do not affect its memory use.
 pub fn alone(module: &str, name: &str, test: impl Future<Output = ()>) {
     if std::env::var_os(ALONE).is_some() {
         return tokio::runtime::Runtime::new().expect("started").block_on(test);
@@ -17,11 +17,11 @@ pub fn alone(module: &str, name: &str, test: impl Future<Output = ()>) {
     assert!(output.status.success() && said.contains("1 passed"), "{said}{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// The most that this process has held at a time, in bytes, without what it has read of its own program so far.
+/// Returns this process's peak resident memory in bytes, excluding file-backed pages such as its own code.
 pub fn most_memory() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").expect("Linux");
     let value = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("there");
+        let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("it exists");
         line.trim_end_matches("kB").trim().parse::<usize>().expect("a number") * 1024
     };
     value("VmHWM:") - value("RssFile:")

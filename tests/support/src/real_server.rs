@@ -1,4 +1,4 @@
-//! Tests only: the real MediaMTX and real cameras, on addresses of their own, gone with the test.
+//! Runs the real MediaMTX and ffmpeg cameras for tests. Each uses its own addresses and stops when the test ends.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Longer than any start or end of a part takes on a busy machine.
+/// Longer than any process takes to start or stop on a busy machine.
 pub const SOON: Duration = Duration::from_secs(60);
 
-/// A program on `PATH` (or, for `mediamtx`, `$MEDIAMTX_BIN`); without it says loudly what is not tested.
+/// Finds a program on `PATH`, or MediaMTX at `$MEDIAMTX_BIN`. If it is missing, reports the test `what` as skipped.
 pub fn find(program: &str, what: &str) -> Option<PathBuf> {
     if let Some(chosen) = std::env::var_os("MEDIAMTX_BIN").filter(|_| program == "mediamtx") {
         return Some(chosen.into());
@@ -25,7 +25,8 @@ pub fn find(program: &str, what: &str) -> Option<PathBuf> {
     found
 }
 
-/// Says loudly what is not tested, past the capturing of the test harness and into the notes that `make test` ends with.
+/// Reports a skipped test. The message bypasses the test harness's output capture, and also goes into the notes that
+/// `make test` prints at the end.
 pub fn skipped(what: &str, why: &str) {
     use std::io::Write as _;
     let line = format!("skipped: {what}: {why}\n");
@@ -36,7 +37,7 @@ pub fn skipped(what: &str, why: &str) {
     }
 }
 
-/// An address that no other test listens on: one of this process's own in 127.0.0.0/8.
+/// Returns an unused port on an address in 127.0.0.0/8 that is derived from this process's PID.
 pub fn free_address() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let [_, high, middle, low] = (std::process::id() & 0x00ff_ffff).to_be_bytes();
@@ -44,29 +45,29 @@ pub fn free_address() -> SocketAddr {
     loop {
         let port = 20_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 12_000;
         let address = SocketAddr::from((ip, port as u16));
-        // By connecting: a port tried by binding is inherited by a child that another test forks just then.
+        // Probe by connecting. A child that another test forks at this moment would inherit a bound socket.
         if TcpStream::connect_timeout(&address, Duration::from_millis(100)).is_err() {
             return address;
         }
     }
 }
 
-/// Waits for a state.
+/// Polls until `condition` is true, and panics after [`WAIT_TIMEOUT`].
 pub async fn wait_for(what: &str, mut there: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + SOON;
     while !there().await {
-        assert!(Instant::now() < deadline, "in vain for {SOON:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {SOON:?}: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// A child that is killed when dropped, or when the thread that started it ends.
+/// A child process that is killed when this is dropped, or when the thread that started it exits.
 #[derive(Debug)]
 pub struct Process(Child);
 
 impl Process {
     pub fn start(program: &str, args: &[&str]) -> Self {
-        Self::spawn(program, args).unwrap_or_else(|e| panic!("{program} does not start: {e}"))
+        Self::spawn(program, args).unwrap_or_else(|e| panic!("cannot start {program}: {e}"))
     }
 
     fn spawn(program: &str, args: &[&str]) -> std::io::Result<Self> {
@@ -89,7 +90,7 @@ impl Drop for Process {
     }
 }
 
-/// Key and certificate, in a folder that is to outlive the start of whoever reads them.
+/// Generates a key and a self-signed certificate. Keep the returned directory until the server has read them.
 fn certificate(what: &str) -> Option<(tempfile::TempDir, String, String)> {
     find("openssl", what)?;
     let folder = tempfile::tempdir().unwrap();
@@ -102,7 +103,7 @@ fn certificate(what: &str) -> Option<(tempfile::TempDir, String, String)> {
     Some((folder, key, certificate))
 }
 
-/// A MediaMTX with RTSP over TCP and its API, everything else off.
+/// A MediaMTX with only RTSP over TCP and its API enabled.
 #[derive(Debug)]
 pub struct RealServer {
     pub api: SocketAddr,
@@ -113,7 +114,8 @@ pub struct RealServer {
 }
 
 impl RealServer {
-    /// `more` is YAML at the top level, `paths` included. `None` where there is no MediaMTX.
+    /// Starts MediaMTX with `more` as extra top-level YAML, including `paths`. Returns `None` if MediaMTX is not
+    /// installed.
     pub async fn start(what: &str, more: &str) -> Option<Self> {
         Self::start_at(free_address(), what, more).await
     }
@@ -126,7 +128,7 @@ impl RealServer {
         Some(server)
     }
 
-    /// With another file, at the same addresses.
+    /// Restarts the server at the same addresses with a different configuration.
     pub async fn start_again(&mut self, more: &str) {
         drop(self.process.take());
         let Self { api, rtsp, .. } = &*self;
@@ -144,7 +146,7 @@ impl RealServer {
         }
     }
 
-    /// With a port beside that speaks TLS only.
+    /// Starts a server with an additional RTSPS port.
     pub async fn with_tls(what: &str) -> Option<(Self, SocketAddr)> {
         let (_folder, key, certificate) = certificate(what)?;
         let address = free_address();
@@ -153,11 +155,11 @@ impl RealServer {
              all_others:\n"
         );
         let server = Self::start(what, &settings).await?;
-        wait_for("its port for TLS", async || tokio::net::TcpStream::connect(address).await.is_ok()).await;
+        wait_for("the RTSPS port to listen", async || tokio::net::TcpStream::connect(address).await.is_ok()).await;
         Some((server, address))
     }
 
-    /// Whose only port for RTSP speaks TLS.
+    /// Starts a server whose only RTSP port requires TLS.
     pub async fn with_tls_only(what: &str, more: &str) -> Option<Self> {
         let (_folder, key, certificate) = certificate(what)?;
         let rtsp = free_address();
@@ -167,7 +169,8 @@ impl RealServer {
         Self::start_at(rtsp, what, &settings).await
     }
 
-    /// That takes viewers by MoQ, too, and a path of another MediaMTX that reads its path `cam1` by it.
+    /// Starts a server that also serves MoQ. Also returns a path entry with which another MediaMTX can read its `cam1`
+    /// over MoQ.
     pub async fn with_moq(what: &str) -> Option<(Self, String)> {
         let (_folder, key, certificate) = certificate(what)?;
         let (page, quic) = (free_address(), free_address());
@@ -187,7 +190,7 @@ impl RealServer {
         format!("rtsp://{}/{path}", self.rtsp)
     }
 
-    /// A small H.264 picture at 10 frames a second, a keyframe each second.
+    /// Publishes a small H.264 test pattern at 10 frames per second, with one keyframe per second.
     pub fn publish(&self, path: &str) -> Process {
         self.publish_with_keyframes_every(path, Duration::from_secs(1))
     }
@@ -206,7 +209,7 @@ impl RealServer {
         Process::start("ffmpeg", &args)
     }
 
-    /// Reads and throws away.
+    /// Starts a reader that discards the stream.
     pub fn read(&self, path_and_query: &str) -> Process {
         let url = self.url(path_and_query);
         Process::start(

@@ -1,4 +1,4 @@
-//! A real redis-server on a free loopback port, for tests. It dies with the test.
+//! Runs a real redis-server for a test, on a free loopback port. The server stops when the test ends.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -17,15 +17,15 @@ pub struct TestRedis {
 }
 
 impl TestRedis {
-    /// `None`, said loudly, when there is no redis-server on this machine.
+    /// Starts a server, or prints a notice and returns `None` if redis-server is not installed.
     pub async fn start() -> Option<Self> {
         Self::start_with(Vec::new()).await
     }
 
-    /// With further arguments of redis-server.
+    /// Like [`Self::start`], with extra arguments for redis-server.
     pub async fn start_with(arguments: Vec<String>) -> Option<Self> {
         if Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().is_err() {
-            eprintln!("SKIPPED: no redis-server on this machine (apt install redis-server), so nothing was tested");
+            eprintln!("SKIPPED: redis-server is not installed (apt install redis-server)");
             return None;
         }
         let directory = tempfile::tempdir().expect("temporary directory");
@@ -36,7 +36,7 @@ impl TestRedis {
         Some(redis)
     }
 
-    /// A Sentinel that watches that one, and its replicas, by this name.
+    /// Starts a Sentinel that monitors `master` and its replicas under this name.
     pub async fn watching(master: &Self, name: &str) -> Self {
         let (directory, address) = (tempfile::tempdir().expect("temporary directory"), free_address());
         let (file, of) = (directory.path().join("sentinel.conf"), master.address);
@@ -63,7 +63,7 @@ impl TestRedis {
         client.get_multiplexed_async_connection().await.expect("Redis answers")
     }
 
-    /// Becomes a replica of that one, and has all of it when this returns.
+    /// Makes this server a replica of `master`, and waits for the initial synchronisation.
     pub async fn follow(&self, master: &Self) {
         let mut connection = self.connection().await;
         let mut order = redis::cmd("REPLICAOF");
@@ -79,13 +79,13 @@ impl TestRedis {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), in_step).await.expect("the replica is in step");
+        tokio::time::timeout(Duration::from_secs(20), in_step).await.expect("the replica synchronises in time");
     }
 
-    /// Until this replica has what that one has written.
+    /// Waits until this replica has received all of `master`'s writes.
     pub async fn has_all_of(&self, master: &Self) {
         let mut connection = master.connection().await;
-        // WAIT speaks of the writes of its own connection, so there must be one.
+        // WAIT covers only the writes of its own connection, so make one first.
         redis::cmd("SET").arg("mark").arg(1).exec_async(&mut connection).await.expect("SET");
         let in_step = async {
             loop {
@@ -95,7 +95,7 @@ impl TestRedis {
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), in_step).await.expect("the replica has all");
+        tokio::time::timeout(Duration::from_secs(20), in_step).await.expect("the replica catches up in time");
     }
 
     async fn answers(&self) -> bool {
@@ -108,19 +108,19 @@ impl TestRedis {
         tokio::time::timeout(Duration::from_secs(20), answered).await.is_ok()
     }
 
-    /// SIGKILL, as a crash; nothing was saved.
+    /// Simulates a crash with SIGKILL. No data is saved.
     pub fn kill(&mut self) {
         let _ = self.server.kill();
         let _ = self.server.wait();
     }
 
-    /// Back on the same port, empty.
+    /// Restarts the server on the same port, with no data.
     pub async fn restart(&mut self) {
         self.server = spawn(self.address, self.directory.path(), &self.arguments);
-        assert!(self.answers().await, "redis-server did not come back");
+        assert!(self.answers().await, "redis-server did not restart");
     }
 
-    /// SIGSTOP: connections are taken by the kernel, and nothing answers.
+    /// Suspends the server. The kernel still accepts connections, but they get no response.
     pub fn freeze(&self) {
         self.signal("-STOP");
     }
@@ -150,7 +150,7 @@ fn spawn(address: SocketAddr, directory: &std::path::Path, arguments: &[String])
 }
 
 fn run(with: impl FnOnce(&mut Command) -> &mut Command) -> Child {
-    // setpriv makes it die with the thread of this test, even when that is killed.
+    // setpriv kills the server when the test's thread exits, even if the test process is killed.
     let mut command = Command::new("setpriv");
     with(command.args(["--pdeathsig", "KILL", "redis-server"]));
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("redis-server starts")

@@ -1,4 +1,4 @@
-//! An object storage in memory, at `/recordings`, which lists a few objects at a time.
+//! An in-memory mock of an S3 bucket at `/recordings`. It lists only a few objects per page, to exercise pagination.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use axum::body::Bytes;
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 
-/// Listed at a time.
+/// The number of objects per page of a listing.
 const PAGE: usize = 2;
 
 #[derive(Debug, Default)]
@@ -18,10 +18,10 @@ pub struct Bucket {
     pub objects: BTreeMap<String, Bytes>,
     pub puts: u32,
     pub refuses: bool,
-    /// How the objects begin that it refuses, and those that it never has whole.
+    /// Uploads whose path contains one of these strings are rejected. Those that match `endless` never finish.
     pub refused: Vec<String>,
     pub endless: Vec<String>,
-    /// Objects on their way; none is taken before there are so many.
+    /// The number of uploads that have started. None completes until this reaches `waits_for`.
     coming: u32,
     pub waits_for: u32,
 }
@@ -30,7 +30,7 @@ pub struct Bucket {
 pub struct Store(Arc<Mutex<Bucket>>);
 
 impl Store {
-    /// As if a node had uploaded it.
+    /// Stores a segment as if a node had uploaded it.
     pub fn hold(&self, key: &str, segment: Vec<u8>) {
         self.bucket().objects.insert(format!("berlin/{key}"), segment.into());
     }
@@ -44,7 +44,7 @@ impl Store {
         bucket.coming < bucket.waits_for
     }
 
-    /// Where it listens.
+    /// Starts the server and returns its address.
     pub async fn start(&self) -> SocketAddr {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");

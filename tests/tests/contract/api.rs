@@ -1,4 +1,4 @@
-//! Cases about the control API and the metrics, as far as the agent uses them.
+//! Contract cases for the parts of the control API and metrics that the agent uses.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::servers::{Dialogue, FLEET, Pair, SOON, Sample};
 
-/// What MediaMTX v1.20.1 answered; see the README beside the files.
+/// Includes a response captured from MediaMTX v1.20.1. See the README next to the files.
 macro_rules! captured {
     ($file:literal) => {
         include_str!(concat!("../../data/mediamtx-1.20.1/", $file))
@@ -135,11 +135,11 @@ pub async fn a_kicked_reader_is_cut_off(pair: Arc<Pair>) -> Result<()> {
     let (status, body) = server.request(Method::POST, &kick).await?;
     ensure!(status == 200 && body == r#"{"status":"ok"}"#, "{status} {body}");
     tokio::select! {
-        why = kicked.wait_for_end(SOON) => ensure!(why.is_some(), "nobody was cut off"),
-        why = other.wait_for_end(SOON) => ensure!(why.is_some(), "nobody was cut off"),
+        why = kicked.wait_for_end(SOON) => ensure!(why.is_some(), "no reader was disconnected"),
+        why = other.wait_for_end(SOON) => ensure!(why.is_some(), "no reader was disconnected"),
     }
     let rest = if kicked.ended().is_some() { &other } else { &kicked };
-    ensure!(rest.wait_for(rest.frames().len() + 10, SOON).await, "both were cut off: {:?}", rest.ended());
+    ensure!(rest.wait_for(rest.frames().len() + 10, SOON).await, "both readers were disconnected: {:?}", rest.ended());
     let (status, body) = server.request(Method::POST, &kick).await?;
     ensure!(status == 404, "kicked twice: {status} {body}");
     same_shape(captured!("rtspsessions_get.unknown.json"), &serde_json::from_str(&body)?)?;
@@ -150,7 +150,7 @@ pub async fn a_kicked_reader_is_cut_off(pair: Arc<Pair>) -> Result<()> {
     Ok(())
 }
 
-/// How agents disconnect cameras that publish.
+/// Agents use this behaviour to disconnect publishing cameras.
 pub async fn a_publisher_is_cut_off_when_its_path_is_configured_otherwise(pair: Arc<Pair>) -> Result<()> {
     let _camera = pair.camera("cam1", Sample::H264).await?;
     let server = &pair.ingestion;
@@ -187,7 +187,7 @@ pub async fn a_path_is_added_pulled_replaced_and_deleted_by_the_api(pair: Arc<Pa
     ensure!(before.iter().all(|path| path[MARK].is_string()), "{before:?}");
     let _camera = pair.camera("cam1", Sample::H264).await?;
 
-    // A source that nobody answers for: listed, not available. The server answers before it has taken the change in.
+    // A path with an unreachable source is listed but not available. The server responds before it applies the change.
     ensure!(server.configure("add", "site/copy", &settings("nobody", "ours 1")).await?.0 == 200);
     wait_for("a path without a source to be listed", SOON, async || {
         let waiting = server.get("/v3/paths/get/site/copy").await?;
@@ -211,7 +211,7 @@ pub async fn a_path_is_added_pulled_replaced_and_deleted_by_the_api(pair: Arc<Pa
     let delete = "/v3/config/paths/delete/site/copy";
     ensure!(server.request(Method::DELETE, delete).await?.0 == 200);
     server.wait_gone("site/copy").await?;
-    wait_for("its reader to be cut off", SOON, async || reader.ended().context("it reads on")).await?;
+    wait_for("its reader to be disconnected", SOON, async || reader.ended().context("it reads on")).await?;
     let (status, body) = server.request(Method::DELETE, delete).await?;
     ensure!(status == 404, "{status} {body}");
     let (status, body) = server.request(Method::GET, "/v3/config/paths/get/site/copy").await?;
@@ -256,13 +256,13 @@ pub async fn lists_of_protocols_that_are_off_are_not_there(pair: Arc<Pair>) -> R
     same_shape(captured!("paths_get.unknown.json"), &serde_json::from_str(&body)?)
 }
 
-/// The names of metrics, without their tags.
+/// Returns the metric names without their labels.
 fn metric_names(text: &str) -> BTreeSet<&str> {
     let samples = text.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     samples.filter_map(|line| line.split(['{', ' ']).next()).collect()
 }
 
-/// Checks that every field of a captured answer is in the one seen, with a value of the same kind.
+/// Checks that every field of a captured response is present in `seen` with the same JSON type.
 fn same_shape(captured: &str, seen: &Value) -> Result<()> {
     compare(&serde_json::from_str(captured)?, seen, "answer").with_context(|| format!("seen: {seen}"))
 }
@@ -289,8 +289,8 @@ fn compare(captured: &Value, seen: &Value, place: &str) -> Result<()> {
     }
 }
 
-/// Older names of figures, which the real server still gives and nobody here reads; and what a codec's parameter sets
-/// say, which the stand-in does not look into.
+/// Returns whether a field is ignored in comparisons. These are deprecated counters that the agent does not read, and
+/// `codecProps`, which the mock server does not fill in.
 fn deprecated(name: &str) -> bool {
     name.starts_with("rtp") || name.starts_with("rtcp") || name == "codecProps"
 }

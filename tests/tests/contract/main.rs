@@ -1,8 +1,8 @@
-//! The contract that the stand-in and the real MediaMTX keep alike.
+//! Contract tests, which check that the mock server and the real MediaMTX behave identically.
 //!
-//! Every case runs on the stand-in, and on the real server where one is found; cases about pulling also with one of
-//! them pulling from the other. The last lines say which servers were tested. A word on the command line runs the
-//! cases whose name contains it. `--skip` is for other test programs.
+//! Every case runs on the mock server, and on the real server if it is available. Some pull cases also run with one
+//! kind pulling from the other. The output ends with the servers that were tested. A command-line argument selects the
+//! cases whose names contain it. `--skip` is accepted and ignored.
 
 mod api;
 mod recording;
@@ -19,20 +19,20 @@ use mtxfleet_tests::{
 };
 use servers::{Pair, Samples};
 
-/// Cases at a time. They mostly wait, and the machine may have two cores.
+/// The number of cases that run at once. They mostly wait, but the machine may have only two cores.
 const AT_A_TIME: usize = 6;
 
 const CASE_BOUND: Duration = Duration::from_secs(180);
 
-/// One thing that must hold.
+/// One contract test.
 struct Case {
     name: &'static str,
-    /// Whether it also runs with unlike servers.
+    /// Whether the case also runs with one mock and one real server.
     mixed: bool,
     run: fn(Arc<Pair>) -> LocalBoxFuture<'static, anyhow::Result<()>>,
 }
 
-/// `case!(module::function)`, or `case!(mixed module::function)`.
+/// Declares a case as `case!(module::function)` or `case!(mixed module::function)`.
 macro_rules! case {
     (mixed $module:ident::$name:ident) => {
         Case { name: stringify!($name), mixed: true, run: |pair| Box::pin($module::$name(pair)) }
@@ -86,7 +86,7 @@ async fn main() -> ExitCode {
         CASES.iter().for_each(|case| println!("{}: test", case.name));
         return ExitCode::SUCCESS;
     }
-    // Already installed is as good.
+    // An error only means that a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     match run_all(filter.as_deref()).await {
         Ok(()) => ExitCode::SUCCESS,
@@ -100,7 +100,7 @@ async fn main() -> ExitCode {
 async fn run_all(filter: Option<&str>) -> anyhow::Result<()> {
     let cases: Vec<&Case> = CASES.iter().filter(|case| filter.is_none_or(|word| case.name.contains(word))).collect();
     if cases.is_empty() {
-        // `cargo test WORD` gives the word to every test program of the workspace.
+        // This is not an error, because `cargo test NAME` passes the filter to every test binary in the workspace.
         println!("contract: no case has {:?} in its name", filter.unwrap_or_default());
         return Ok(());
     }
@@ -128,7 +128,7 @@ async fn run_all(filter: Option<&str>) -> anyhow::Result<()> {
         .count()
         .await;
     println!("contract: {} passed, {failed} failed", total - failed);
-    notes::ran("contract suite, on the stand-in");
+    notes::ran("contract suite, on the mock server");
     match real {
         Ok(real) => notes::ran(&format!("contract suite, on {}", real.kind)),
         Err(reasons) => notes::skipped("contract suite on the real MediaMTX", &reasons.join("; ")),
@@ -139,17 +139,17 @@ async fn run_all(filter: Option<&str>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs one case on servers of its own; false when it failed.
+/// Runs one case on its own pair of servers, and returns whether it passed.
 async fn run(case: &Case, ingestion: ServerBinary, distribution: ServerBinary, samples: Arc<Samples>) -> bool {
     let on = match (&ingestion.kind, &distribution.kind) {
-        (ServerKind::StandIn, ServerKind::StandIn) => "stand-in",
+        (ServerKind::StandIn, ServerKind::StandIn) => "mock",
         (ServerKind::Real { .. }, ServerKind::Real { .. }) => "mediamtx",
-        (ServerKind::StandIn, _) => "mediamtx pulls from stand-in",
-        (_, ServerKind::StandIn) => "stand-in pulls from mediamtx",
+        (ServerKind::StandIn, _) => "mediamtx pulls from mock",
+        (_, ServerKind::StandIn) => "mock pulls from mediamtx",
     };
     let started = std::time::Instant::now();
     let body = case.run;
-    // A thread of its own: a panic fails this case only, and stopping its processes holds up no other.
+    // Use a separate thread, so that a panic fails only this case and stopping its processes does not block the others.
     let task = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {

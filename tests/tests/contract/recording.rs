@@ -1,4 +1,4 @@
-//! Cases about the rolling recording and the playback server.
+//! Contract cases for the rolling recording and the playback server.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::servers::{Pair, SOON, Sample};
 
-/// Keyframes of the samples are a second apart.
+/// The keyframe interval of the samples, in frames (one second).
 const GOP: usize = 25;
 
 pub async fn a_recording_holds_the_pictures_that_a_reader_saw(pair: Arc<Pair>) -> Result<()> {
@@ -40,17 +40,17 @@ pub async fn a_recording_holds_the_pictures_that_a_reader_saw(pair: Arc<Pair>) -
         ensure!(status == 200, "{status}: {}", String::from_utf8_lossy(&file));
 
         let hashes = vcl_hashes_annex_b(codec, &pictures(&pair, &file, codec).await?);
-        ensure!(seen.windows(hashes.len()).any(|run| run == hashes), "{path}: other pictures than a reader's");
-        // From the keyframe before, though shown from the place on that was asked for.
+        ensure!(seen.windows(hashes.len()).any(|run| run == hashes), "{path}: the recorded frames differ from the reader's");
+        // Playback starts at the preceding keyframe, but frames before the requested time have no duration.
         let packets = packets(&pair, &file).await?;
         ensure!(packets.len() == hashes.len() && packets[0].0, "{path}: {packets:?}");
         let lead = packets.iter().take_while(|packet| packet.1 == 0).count();
-        ensure!((1..GOP).contains(&lead), "{path}: {lead} frames that last no time: {packets:?}");
+        ensure!((1..GOP).contains(&lead), "{path}: {lead} frames have no duration: {packets:?}");
         let keyframes = packets.iter().filter(|packet| packet.0).count();
         ensure!((3..=4).contains(&keyframes), "{path}: {packets:?}");
         let shown = packets.len() - lead;
         ensure!((2 * GOP - 1..=2 * GOP + 1).contains(&shown), "{path}: {shown} frames in 2 s");
-        // A tick is lost here and there.
+        // Rounding occasionally loses a tick.
         let even = |packet: &(bool, i64)| (3_590..=3_610).contains(&packet.1);
         ensure!(packets[lead..packets.len() - 1].iter().all(even), "{path}: {packets:?}");
     }
@@ -71,14 +71,14 @@ pub async fn what_was_recorded_is_there_after_a_crash_and_goes_on_in_a_second_pi
     ensure!(after["duration"].as_f64() >= before["duration"].as_f64(), "{before} {after}");
     camera.stop();
     camera.restart()?;
-    wait_for("a second piece", SOON, async || -> Result<()> {
+    wait_for("a second span", SOON, async || -> Result<()> {
         let (_, body) = pair.ingestion.playback("/list", &[("path", "cam1")], true).await?;
         let entries: Value = serde_json::from_slice(&body)?;
         ensure!(entries.as_array().is_some_and(|entries| entries.len() == 2), "{entries}");
         Ok(())
     })
     .await?;
-    // Asked for from before the hole, only what is before it comes.
+    // A request that starts before the gap returns only the part before the gap.
     let start = before["start"].as_str().context("no start")?;
     let (_, file) = get(&pair, "cam1", start, "600").await?;
     let seconds = packets(&pair, &file).await?.len() as f64 / 25.0;
@@ -96,13 +96,13 @@ pub async fn playback_refuses_what_it_cannot_give(pair: Arc<Pair>) -> Result<()>
     let _camera = pair.camera("cam1", Sample::H264).await?;
     wait_for("a recording", SOON, async || only_entry(&pair, "cam1").await).await?;
     ensure!(status("/list", &[("path", "cam1")], false).await? == 401, "no credentials");
-    ensure!(status("/list", &[("path", "../cam1")], true).await? == 400, "a name that leads out");
-    ensure!(status("/list", &[("path", "cam1"), ("start", "yesterday")], true).await? == 400, "no time");
+    ensure!(status("/list", &[("path", "../cam1")], true).await? == 400, "path traversal");
+    ensure!(status("/list", &[("path", "cam1"), ("start", "yesterday")], true).await? == 400, "invalid start time");
     let asked =
         |start, duration, format| [("path", "cam1"), ("start", start), ("duration", duration), ("format", format)];
-    ensure!(status("/get", &asked("yesterday", "1", "fmp4"), true).await? == 400, "no time");
-    ensure!(status("/get", &asked("2020-01-01T00:00:00Z", "soon", "fmp4"), true).await? == 400, "no duration");
-    ensure!(status("/get", &asked("2020-01-01T00:00:00Z", "1", "avi"), true).await? == 400, "no format");
+    ensure!(status("/get", &asked("yesterday", "1", "fmp4"), true).await? == 400, "invalid start time");
+    ensure!(status("/get", &asked("2020-01-01T00:00:00Z", "soon", "fmp4"), true).await? == 400, "invalid duration");
+    ensure!(status("/get", &asked("2020-01-01T00:00:00Z", "1", "avi"), true).await? == 400, "invalid format");
     ensure!(status("/get", &asked("2020-01-01T00:00:00Z", "1", "fmp4"), true).await? == 404, "long before");
     ensure!(status("/get", &asked("2099-01-01T00:00:00Z", "1", "fmp4"), true).await? == 404, "not yet");
     ensure!(status("/list", &[("path", "cam1"), ("start", "2099-01-01T00:00:00Z")], true).await? == 404, "not yet");
@@ -122,7 +122,7 @@ async fn get(pair: &Pair, path: &str, start: &str, seconds: &str) -> Result<(u16
     pair.ingestion.playback("/get", &query, true).await
 }
 
-/// The video as an elementary stream, by ffmpeg.
+/// Extracts the video as an elementary stream with ffmpeg.
 async fn pictures(pair: &Pair, file: &[u8], codec: VideoCodec) -> Result<Vec<u8>> {
     let (filter, format) = match codec {
         VideoCodec::H264 => ("h264_mp4toannexb", "h264"),
@@ -133,7 +133,7 @@ async fn pictures(pair: &Pair, file: &[u8], codec: VideoCodec) -> Result<Vec<u8>
     run("ffmpeg", &["-v", "error", "-nostdin", "-i"], &path, &options).await
 }
 
-/// Of each video packet whether it is a keyframe, and ticks until the next one is decoded, by ffprobe.
+/// Uses ffprobe to list each video packet's keyframe flag and its duration in ticks.
 async fn packets(pair: &Pair, file: &[u8]) -> Result<Vec<(bool, i64)>> {
     let path = pair.file("packets.mp4", file)?;
     let options = ["-v", "error", "-select_streams", "v", "-show_packets", "-of", "json"];

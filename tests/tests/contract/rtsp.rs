@@ -1,4 +1,4 @@
-//! Cases about streams: publishing, reading, pulling.
+//! Contract cases for publishing, reading and pulling streams.
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
@@ -10,7 +10,7 @@ use mtxfleet_tests::{
 
 use crate::servers::{CLOSE_AFTER, Dialogue, FLEET, Pair, SOON, START_TIMEOUT, Sample, basic};
 
-/// The samples have 25 frames a second, so this many take two seconds.
+/// Two seconds of video at the samples' 25 frames per second.
 const ENOUGH: usize = 50;
 
 pub async fn every_codec_is_published_and_read(pair: Arc<Pair>) -> Result<()> {
@@ -27,7 +27,7 @@ pub async fn every_codec_is_published_and_read(pair: Arc<Pair>) -> Result<()> {
         let mut hashes: Vec<_> = frames.iter().map(|frame| frame.hash).collect();
         hashes.sort_unstable();
         hashes.dedup();
-        ensure!(hashes.len() > ENOUGH / 2, "{sample:?}: only {} pictures differ", hashes.len());
+        ensure!(hashes.len() > ENOUGH / 2, "{sample:?}: only {} frames are distinct", hashes.len());
     }
     Ok(())
 }
@@ -43,7 +43,7 @@ pub async fn a_pull_passes_every_packet_on_unchanged(pair: Arc<Pair>) -> Result<
         ensure!(pulled.wait_for_sender_report(SOON).await, "{sample:?}: no sender report");
         let pulled = pulled.stop().await;
         let last = pulled.last().context("packets were seen")?;
-        // What the direct reader has not got yet cannot be compared.
+        // Let the direct reader catch up, so that all pulled packets can be compared.
         ensure!(direct.wait_for(direct.packets().len() + 20, SOON).await, "{:?}", direct.ended());
         let direct = direct.stop().await;
         let tracks = if sample == Sample::H264WithAac { 2 } else { 1 };
@@ -52,13 +52,13 @@ pub async fn a_pull_passes_every_packet_on_unchanged(pair: Arc<Pair>) -> Result<
                 same_packets(&direct, &pulled, track).with_context(|| format!("{sample:?}, track {track}"))?;
             ensure!(compared >= ENOUGH / 2, "{sample:?}, track {track}: only {compared} packets of {}", pulled.len());
         }
-        ensure!(direct.iter().all(|packet| packet.ssrc != last.ssrc), "{sample:?}: the SSRC is passed on");
+        ensure!(direct.iter().all(|packet| packet.ssrc != last.ssrc), "{sample:?}: the SSRC was not changed");
     }
     Ok(())
 }
 
-/// Checks that a track's packets follow each other without a gap, and are the same where both have them; how many those
-/// are.
+/// Checks that both readers got a track's packets without gaps, and that the packets they share are identical. Returns
+/// how many they share.
 fn same_packets(direct: &[SeenPacket], pulled: &[SeenPacket], track: usize) -> Result<usize> {
     let of_track = |packets: &[SeenPacket]| -> Result<BTreeMap<u16, (u32, bool, u64)>> {
         let packets: Vec<_> = packets.iter().filter(|packet| packet.track == track).collect();
@@ -100,8 +100,8 @@ pub async fn a_pull_follows_redirects_and_keeps_its_credentials(pair: Arc<Pair>)
     ensure!(first.wait_for(2, SOON).await, "{:?}", first.ended());
     let second = PlainReader::start(&pair.distribution.url("site/cam1"));
     ensure!(second.wait_for(2, SOON).await, "{:?}", second.ended());
-    ensure!(pair.redirector.describes() == 1, "a warm path asked again: {}", pair.redirector.describes());
-    // The ingestion server lets nobody else read, and the Location has no credentials.
+    ensure!(pair.redirector.describes() == 1, "an active path was resolved again: {} requests", pair.redirector.describes());
+    // The ingestion server requires credentials and the Location has none, so the pull must have kept its own.
     let sessions = pair.ingestion.list("rtspsessions").await?;
     let pulls: Vec<_> = sessions.iter().filter(|session| session["state"] == "read").collect();
     ensure!(pulls.len() == 1 && pulls[0]["path"] == "site/cam1", "{sessions:?}");
@@ -122,7 +122,8 @@ pub async fn a_reader_of_a_warm_path_starts_at_once_with_any_packet(pair: Arc<Pa
         let joined = second.stop().await;
         ensure!(same_packets(&first.packets(), &joined, 0)? > 0, "{joined:?}");
     }
-    // One frame in 25 is a keyframe: who waits for it, or is given what came since, begins with one each time.
+    // One frame in 25 is a keyframe. A server that waited for one, or replayed the current GOP, would start every
+    // reader with a keyframe.
     ensure!(between_keyframes > 0, "readers of a warm path begin with a keyframe");
     Ok(())
 }
@@ -135,7 +136,7 @@ pub async fn the_end_of_the_source_closes_readers_and_the_next_one_starts_it_aga
     camera.kill();
     let killed = Instant::now();
     for (name, reader) in [("direct", &direct), ("pulled", &pulled)] {
-        ensure!(reader.wait_for_end(SOON).await.is_some(), "the {name} reader goes on");
+        ensure!(reader.wait_for_end(SOON).await.is_some(), "the {name} reader is still connected");
         ensure!(killed.elapsed().as_secs() < 10, "the {name} reader was closed after {:?}", killed.elapsed());
     }
     pair.ingestion.wait_gone("cam1").await?;
@@ -154,7 +155,7 @@ pub async fn an_on_demand_source_ends_after_its_last_reader(pair: Arc<Pair>) -> 
     let other = PlainReader::start(&pair.distribution.url("cam1"));
     ensure!(one.wait_for(2, SOON).await && other.wait_for(2, SOON).await, "{one:?} {other:?}");
     one.stop().await;
-    ensure!(other.wait_for(other.frames().len() + 2 * ENOUGH, SOON).await, "the last reader was cut off");
+    ensure!(other.wait_for(other.frames().len() + 2 * ENOUGH, SOON).await, "the last reader was disconnected");
     let left = Instant::now();
     other.stop().await;
     pair.distribution.wait_idle("cam1").await?;
@@ -233,12 +234,12 @@ pub async fn a_second_publisher_takes_over(pair: Arc<Pair>) -> Result<()> {
     let reader = PlainReader::start(&pair.ingestion.url("cam1"));
     ensure!(reader.wait_for(2, SOON).await, "{:?}", reader.ended());
     let _second = pair.camera_at("cam1", Sample::H264, &["-re"])?;
-    wait_for("the first publisher to be cut off", SOON, async || -> Result<()> {
-        ensure!(first.ended().is_some(), "it goes on");
+    wait_for("the first publisher to be disconnected", SOON, async || -> Result<()> {
+        ensure!(first.ended().is_some(), "it is still connected");
         Ok(())
     })
     .await?;
-    ensure!(reader.wait_for_end(SOON).await.is_some(), "a reader of the first publisher goes on");
+    ensure!(reader.wait_for_end(SOON).await.is_some(), "a reader of the first publisher is still connected");
     let after = pair.ingestion.wait_available("cam1").await?;
     ensure!(before["source"]["id"] != after["source"]["id"], "{after}");
     Ok(())
@@ -247,7 +248,7 @@ pub async fn a_second_publisher_takes_over(pair: Arc<Pair>) -> Result<()> {
 pub async fn a_reader_that_is_too_slow_loses_packets_and_they_are_counted(pair: Arc<Pair>) -> Result<()> {
     let url = format!("rtsp://{}/cam1", pair.ingestion.rtsp);
     let credentials = basic(FLEET);
-    // Fast, so that the buffers of the operating system (some megabytes) are full soon.
+    // Publish at 100 times real time to fill the kernel's socket buffers, which hold several megabytes.
     let _camera = pair.camera_at("cam1", Sample::H264, &["-readrate", "100"])?;
     pair.ingestion.wait_available("cam1").await?;
     let quick = PacketReader::start_packets(&pair.ingestion.url("cam1"));
@@ -258,7 +259,7 @@ pub async fn a_reader_that_is_too_slow_loses_packets_and_they_are_counted(pair: 
     let session = format!("Session: {}", session.with_context(|| head.clone())?);
     let (status, head) = slow.call(&format!("PLAY {url}?reader=slow"), &[&credentials, &session]).await?;
     ensure!(status == 200, "{head}");
-    // Nothing is read from here on.
+    // The slow reader stops reading here.
     wait_for("packets to be discarded", SOON, async || -> Result<()> {
         let sessions = pair.ingestion.list("rtspsessions").await?;
         let discarded = sessions.iter().filter_map(|session| session["outboundRTPPacketsDiscarded"].as_u64()).max();

@@ -1,4 +1,4 @@
-//! What a case runs on: an ingestion and a distribution server, a redirector between them, and cameras.
+//! The fixture for a contract case: an ingestion server, a distribution server, a redirector between them, and cameras.
 
 use std::{
     net::SocketAddr,
@@ -27,21 +27,21 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// Long enough for a loaded machine; reached only on failure.
+/// Long enough for a busy machine. Only a failing case waits this long.
 pub const SOON: Duration = Duration::from_secs(60);
 
-/// As in production, since a busy machine may need some of it.
+/// The production value, because a busy machine may need much of it.
 pub const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// What the distribution server is told, so that tests need not wait for the default of 10 s.
+/// Shorter than the default of 10 s, to keep the tests fast.
 pub const CLOSE_AFTER: Duration = Duration::from_secs(2);
 
-/// Small, so that a slow reader's queue is full soon.
+/// Small, so that a slow reader's queue fills quickly.
 const WRITE_QUEUE: u32 = 64;
 
-/// The fleet's user and password: needed to read at the ingestion server, and for every API.
+/// The fleet's credentials, which are needed to read from the ingestion server and to use either API.
 pub const FLEET: &str = "fleet:0a1b2c3d";
 
-/// The kinds of camera whose samples are encoded once and then published as they are.
+/// A sample file. It is encoded once and then published without re-encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sample {
     H264,
@@ -65,14 +65,14 @@ impl Sample {
     }
 }
 
-/// Files of 8 s, with a keyframe each second.
+/// The sample files, each 8 s long with one keyframe per second.
 #[derive(Debug)]
 pub struct Samples {
     folder: PathBuf,
 }
 
 impl Samples {
-    /// Encodes those that are not there from an earlier run.
+    /// Encodes the samples that an earlier run has not already cached.
     pub async fn encode() -> Result<Samples> {
         let samples = Samples { folder: PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("contract-samples-2") };
         std::fs::create_dir_all(&samples.folder)?;
@@ -92,7 +92,7 @@ impl Samples {
                 .kill_on_drop(true);
             let status = tokio::time::timeout(Duration::from_secs(120), command.status()).await??;
             ensure!(status.success(), "ffmpeg cannot encode {sample:?}: {status}");
-            // A rename, since another run may encode at the same time.
+            // Rename into place, because another run may be encoding the same sample.
             std::fs::rename(&partial, &file)?;
         }
         Ok(samples)
@@ -119,14 +119,14 @@ pub struct Server {
     pub rtsp: SocketAddr,
     pub api: SocketAddr,
     pub metrics: SocketAddr,
-    /// Of the ingestion server.
+    /// Only the ingestion server has a playback address.
     playback: Option<SocketAddr>,
     process: Mutex<Process>,
     http: reqwest::Client,
 }
 
 impl Pair {
-    /// Starts both, and waits until their APIs answer.
+    /// Starts both servers and waits until their APIs respond.
     pub async fn start(ingestion: ServerBinary, distribution: ServerBinary, samples: Arc<Samples>) -> Result<Pair> {
         let folder = tempfile::tempdir()?;
         let [rtsp, api, metrics, playback] = ports()?;
@@ -163,14 +163,14 @@ impl Pair {
         Ok(pair)
     }
 
-    /// A camera that publishes a sample in its own time, over and over, and is there.
+    /// Starts a camera that loops a sample in real time, and waits until its path is available.
     pub async fn camera(&self, path: &str, sample: Sample) -> Result<Process> {
         let camera = self.camera_at(path, sample, &["-re"])?;
         self.ingestion.wait_available(path).await?;
         Ok(camera)
     }
 
-    /// A camera with a pace given as ffmpeg's options. Not waited for.
+    /// Starts a camera with these ffmpeg pacing options, without waiting for it.
     pub fn camera_at(&self, path: &str, sample: Sample, pace: &[&str]) -> Result<Process> {
         static CAMERAS: AtomicUsize = AtomicUsize::new(0);
         let file = self.samples.file(sample).display().to_string();
@@ -184,14 +184,14 @@ impl Pair {
             .start(self.folder.path())
     }
 
-    /// A file of the case's own.
+    /// Writes a file into the case's temporary directory.
     pub fn file(&self, name: &str, content: &[u8]) -> Result<PathBuf> {
         let path = self.folder.path().join(name);
         std::fs::write(&path, content)?;
         Ok(path)
     }
 
-    /// The end of every log, for a case that failed.
+    /// Returns the last lines of every log, for the report of a failed case.
     pub fn logs(&self) -> String {
         let tail = |path: &Path| {
             let text = std::fs::read_to_string(path).unwrap_or_default();
@@ -229,7 +229,7 @@ impl Server {
         .await
     }
 
-    /// Kills it and starts it again.
+    /// Kills and restarts the server.
     pub async fn crash(&self) -> Result<()> {
         {
             let mut process = self.process.lock().map_err(|_| anyhow::anyhow!("poisoned"))?;
@@ -239,7 +239,7 @@ impl Server {
         self.wait_ready().await
     }
 
-    /// Asks the playback server; status and body of whatever it answers.
+    /// Sends a request to the playback server and returns the status and body.
     pub async fn playback(&self, what: &str, query: &[(&str, &str)], credentials: bool) -> Result<(u16, Vec<u8>)> {
         let address = self.playback.context("this server records nothing")?;
         let mut request = self.http.get(format!("http://{address}{what}")).query(query);
@@ -251,24 +251,24 @@ impl Server {
         Ok((answer.status().as_u16(), answer.bytes().await?.to_vec()))
     }
 
-    /// For a camera: everyone may publish.
+    /// Returns the URL for publishing, which needs no credentials.
     pub fn publish_url(&self, path: &str) -> String {
         format!("rtsp://{}/{path}", self.rtsp)
     }
 
-    /// For a reader, with the fleet's credentials.
+    /// Returns the URL for reading, with the fleet's credentials.
     pub fn url(&self, path: &str) -> String {
         format!("rtsp://{FLEET}@{}/{path}", self.rtsp)
     }
 
-    /// Asks the API, and fails on anything but success.
+    /// Sends a GET request to the API. Any status other than 200 is an error.
     pub async fn get(&self, path: &str) -> Result<Value> {
         let (status, body) = self.request(reqwest::Method::GET, path).await?;
         ensure!(status == 200, "{path} answers {status}: {body}");
-        serde_json::from_str(&body).with_context(|| format!("{path} answers no JSON: {body}"))
+        serde_json::from_str(&body).with_context(|| format!("{path} returned invalid JSON: {body}"))
     }
 
-    /// Asks the API; status and body of whatever it answers.
+    /// Sends a request to the API and returns the status and body.
     pub async fn request(&self, method: reqwest::Method, path: &str) -> Result<(u16, String)> {
         let (user, password) = FLEET.split_once(':').context("user:password")?;
         let url = format!("http://{}{path}", self.api);
@@ -276,7 +276,7 @@ impl Server {
         Ok((answer.status().as_u16(), answer.text().await?))
     }
 
-    /// Gives the API a path's settings; status and body of what it answers.
+    /// Adds or replaces a path's settings through the API, and returns the status and body.
     pub async fn configure(&self, verb: &str, path: &str, settings: &Value) -> Result<(u16, String)> {
         let (user, password) = FLEET.split_once(':').context("user:password")?;
         let url = format!("http://{}/v3/config/paths/{verb}/{path}", self.api);
@@ -284,7 +284,7 @@ impl Server {
         Ok((answer.status().as_u16(), answer.text().await?))
     }
 
-    /// The text of the metrics.
+    /// Returns the metrics page.
     pub async fn metrics(&self, query: &str) -> Result<String> {
         let (user, password) = FLEET.split_once(':').context("user:password")?;
         let url = format!("http://{}/metrics{query}", self.metrics);
@@ -292,13 +292,13 @@ impl Server {
         Ok(answer.error_for_status()?.text().await?)
     }
 
-    /// The items of a list, all pages of which fit into one.
+    /// Returns the items of an API list that fits on one page.
     pub async fn list(&self, list: &str) -> Result<Vec<Value>> {
         let answer = self.get(&format!("/v3/{list}/list")).await?;
         Ok(answer["items"].as_array().with_context(|| format!("no items in {answer}"))?.clone())
     }
 
-    /// Waits until a path delivers, and gives what the API says of it.
+    /// Waits until a path is available and returns its API entry.
     pub async fn wait_available(&self, path: &str) -> Result<Value> {
         wait_for(format!("path {path} to be available"), SOON, async || -> Result<Value> {
             let seen = self.get(&format!("/v3/paths/get/{path}")).await?;
@@ -308,7 +308,7 @@ impl Server {
         .await
     }
 
-    /// Waits until a path is listed and does not deliver: what becomes of a path that was pulled on demand.
+    /// Waits until a path is listed but not available, which is how an on-demand path ends.
     pub async fn wait_idle(&self, path: &str) -> Result<()> {
         wait_for(format!("path {path} to be idle"), SOON, async || -> Result<()> {
             let seen = self.get(&format!("/v3/paths/get/{path}")).await?;
@@ -319,7 +319,7 @@ impl Server {
         .await
     }
 
-    /// Waits until a path is not there any more: what becomes of one that was published.
+    /// Waits until a path is no longer listed, which is how a published path ends.
     pub async fn wait_gone(&self, path: &str) -> Result<()> {
         wait_for(format!("path {path} to go"), SOON, async || -> Result<()> {
             let (status, body) = self.request(reqwest::Method::GET, &format!("/v3/paths/get/{path}")).await?;
@@ -330,16 +330,16 @@ impl Server {
     }
 }
 
-/// All cases count on one address, so that none is given a port twice.
+/// Allocates ports from one address shared by all cases, so that no port is allocated twice.
 fn ports<const COUNT: usize>() -> Result<[SocketAddr; COUNT]> {
     static LOOPBACK: LazyLock<Mutex<Loopback>> = LazyLock::new(|| Mutex::new(Loopback::next()));
     let mut loopback = LOOPBACK.lock().map_err(|_| anyhow::anyhow!("a case panicked while it chose a port"))?;
     let ports: Vec<SocketAddr> = (0..COUNT).map(|_| loopback.port()).collect::<Result<_>>()?;
-    ports.try_into().map_err(|_| anyhow::anyhow!("as many as were asked for"))
+    ports.try_into().map_err(|_| anyhow::anyhow!("wrong number of ports"))
 }
 
-/// Answers every DESCRIBE with the ingestion server's address, as the agent's resolver does; names that begin with
-/// `nope` with 404.
+/// Redirects every DESCRIBE to the ingestion server, as the agent's resolver does. Paths that start with `nope` get a
+/// 404.
 #[derive(Debug)]
 pub struct Redirector {
     pub address: SocketAddr,
@@ -361,7 +361,7 @@ impl Redirector {
         Ok(Redirector { address, describes, task })
     }
 
-    /// How often it was asked.
+    /// Returns the number of DESCRIBE requests received.
     pub fn describes(&self) -> usize {
         self.describes.load(Relaxed)
     }
@@ -384,7 +384,7 @@ async fn redirect(mut socket: TcpStream, to: SocketAddr, describes: Arc<AtomicUs
             sequence = line;
         } else if line.is_empty() {
             let path = first.split(' ').nth(1).and_then(|url| url.splitn(4, '/').nth(3)).unwrap_or_default();
-            // The path alone: the owner's address brings its own query.
+            // Drop the query string, as the resolver does when it builds the owner's URL.
             let path = path.split('?').next().unwrap_or_default();
             let answer = if first.starts_with("OPTIONS") {
                 format!("RTSP/1.0 200 OK\r\n{sequence}\r\nPublic: DESCRIBE\r\n\r\n")
@@ -402,7 +402,7 @@ async fn redirect(mut socket: TcpStream, to: SocketAddr, describes: Arc<AtomicUs
     Ok(())
 }
 
-/// A connection on which a case says RTSP by hand.
+/// A connection on which a case sends raw RTSP requests.
 #[derive(Debug)]
 pub struct Dialogue {
     socket: BufReader<TcpStream>,
@@ -414,7 +414,8 @@ impl Dialogue {
         Ok(Dialogue { socket: BufReader::new(TcpStream::connect(to).await?), sequence: 0 })
     }
 
-    /// Sends a request with these header lines; the status and the head of the answer. Packets before it are skipped.
+    /// Sends a request with these header lines, and returns the response's status and header. Interleaved packets
+    /// before it are skipped.
     pub async fn call(&mut self, request: &str, headers: &[&str]) -> Result<(u16, String)> {
         self.sequence += 1;
         let lines: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
@@ -447,7 +448,7 @@ impl Dialogue {
     }
 }
 
-/// The `Authorization` line for credentials.
+/// Returns the Basic `Authorization` header line for these credentials.
 pub fn basic(credentials: &str) -> String {
     use base64::Engine;
     format!("Authorization: Basic {}", base64::engine::general_purpose::STANDARD.encode(credentials))

@@ -1,4 +1,4 @@
-//! The cluster key is replaced as `docs/security.md` says, while a camera publishes and a worker reads.
+//! Tests rotating the cluster key as `docs/security.md` describes, while a camera publishes and a worker reads.
 
 use std::path::Path;
 
@@ -10,13 +10,13 @@ use mtxfleet_tests::server_binary::ServerBinary;
 use super::real;
 use crate::fleet::merge::set_up::{Fleet, has_lost_nothing, reads};
 
-/// What a distribution node's MediaMTX shows the others.
+/// Extracts the password with which a distribution node's MediaMTX pulls from other nodes.
 fn password(server_file: &str) -> Result<String> {
-    let (_, source) = server_file.split_once("rtsp://fleet:").context("it pulls from nobody")?;
+    let (_, source) = server_file.split_once("rtsp://fleet:").context("the configuration has no pull source")?;
     Ok(source.split('@').next().unwrap_or_default().to_owned())
 }
 
-/// As lines of `[cluster]`.
+/// Replaces the `next_key_file` line in `[cluster]` with `line`.
 fn knows_next(folder: &Path, line: &str) -> Result<()> {
     let file = folder.join("agent.toml");
     let text = std::fs::read_to_string(&file)?;
@@ -40,7 +40,7 @@ async fn replaced(server: &ServerBinary) -> Result<()> {
             knows_next(node, "next_key_file = \"next.key\"\n")
         })
         .await?;
-    wait_for("every server to take both", PATIENCE, async || -> Result<()> {
+    wait_for("every server to accept both passwords", PATIENCE, async || -> Result<()> {
         let now = fleet.server_files()?;
         ensure!(now.iter().zip(&before).all(|(now, before)| now != before), "not yet");
         Ok(())
@@ -57,7 +57,7 @@ async fn replaced(server: &ServerBinary) -> Result<()> {
         })
         .await?;
     reads(&worker).await?;
-    wait_for("the distribution nodes to show the new one", 3 * PATIENCE, async || -> Result<()> {
+    wait_for("the distribution nodes to use the new password", 3 * PATIENCE, async || -> Result<()> {
         tokio::task::block_in_place(|| fleet.run(&["apply"]))?;
         for file in &fleet.server_files()?[1..] {
             ensure!(password(file)? != old, "not yet");
@@ -68,7 +68,7 @@ async fn replaced(server: &ServerBinary) -> Result<()> {
     reads(&worker).await?;
 
     fleet.change(|node| knows_next(node, "")).await?;
-    wait_for("no server to take the old one", PATIENCE, async || -> Result<()> {
+    wait_for("every server to drop the old password", PATIENCE, async || -> Result<()> {
         ensure!(fleet.server_files()?.iter().all(|file| !file.contains(&old)), "not yet");
         Ok(())
     })

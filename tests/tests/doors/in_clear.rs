@@ -1,4 +1,5 @@
-//! Somebody listens to all that the machines of a strict fleet send each other, while it works, drains and crashes.
+//! Captures the traffic between the nodes of a strict fleet during normal operation, drains and a crash, and checks
+//! that no credentials or video are sent unencrypted.
 
 use std::collections::HashSet;
 
@@ -9,10 +10,10 @@ use mtxfleet_tests::lab::operator;
 
 use super::*;
 
-/// Bytes by which a piece of a picture is known again.
+/// The length of the video fragments that are searched for in the captured traffic.
 const PIECE: usize = 24;
 
-/// `tls` is `all` where the server has HLS and WebRTC.
+/// Runs the test. Pass `all` as `tls` only if the server supports HLS and WebRTC.
 pub async fn nothing_secret_is_heard(server: ServerBinary, tls: &'static str) -> Result<()> {
     let _turn = lab::turn_alone().await;
     let settings = Settings { more: access("")?, relaying: vec!["dist-2"], tls: Some(tls), ..Settings::demo() };
@@ -31,7 +32,7 @@ pub async fn nothing_secret_is_heard(server: ServerBinary, tls: &'static str) ->
     let capture = match Capture::start(addresses) {
         Ok(capture) => Some(capture),
         Err(error) => {
-            notes::skipped("a capture of what machines send each other", &error.to_string());
+            notes::skipped("a capture of the traffic between nodes", &error.to_string());
             None
         }
     };
@@ -42,7 +43,7 @@ pub async fn nothing_secret_is_heard(server: ServerBinary, tls: &'static str) ->
     let viewer = ReconnectingReader::start(&format!("rtsp://{}/cam1", with_login(balancer.live, VIEWER)));
     let credentials = Some(Credentials { user: VIEWER.0.to_owned(), password: VIEWER.1.to_owned() });
     let (url, agents) = (format!("rtsp://{}", balancer.live), vec![format!("http://{agents}")]);
-    // A worker that goes to nodes by itself speaks plain RTSP.
+    // Go through the balancer, because a worker that connects to nodes directly uses plain RTSP.
     let config = StreamConfig {
         url,
         agents,
@@ -62,7 +63,7 @@ pub async fn nothing_secret_is_heard(server: ServerBinary, tls: &'static str) ->
         let offer = client().post(format!("http://{whep}/cam1/whep")).basic_auth(VIEWER.0, Some(VIEWER.1));
         offer.header("content-type", "application/sdp").body(OFFER).send().await?.error_for_status()?;
     }
-    // By one node's agent each of the others is drained: so streams are pulled both ways, and relayed.
+    // Drain each distribution node through another node's agent, so that both redirected and relayed pulls occur.
     let (token, agent) = (lab.token.clone(), lab.nodes[0].agent.url());
     for node in ["dist-1", "dist-2", "dist-3"] {
         for order in [&["drain", node, "--wait", "--within", "5s"][..], &["undrain", node]] {
@@ -71,7 +72,7 @@ pub async fn nothing_secret_is_heard(server: ServerBinary, tls: &'static str) ->
         }
         go_on().await?;
     }
-    // Recordings go from agent to agent, and through the balancer.
+    // A crash makes the worker fetch recordings, which travel between agents and through the balancer.
     for (node, _) in lab.legs().await?.into_iter().take(1) {
         lab.node_mut(&node)?.server.process.kill();
     }
@@ -88,19 +89,19 @@ pub async fn nothing_secret_is_heard(server: ServerBinary, tls: &'static str) ->
     let pictures: HashSet<&[u8]> = of_camera.chunks_exact(PIECE).skip(200).filter(is_varied).collect();
     let basic = |(user, password): (&str, &str)| STANDARD.encode(format!("{user}:{password}"));
     let has = |sent: &[u8], text: &str| String::from_utf8_lossy(sent).contains(text);
-    ensure!(has(&of_camera, &basic(CAMERA)) && pictures.len() > 100, "nothing is heard even of the camera");
+    ensure!(has(&of_camera, &basic(CAMERA)) && pictures.len() > 100, "the capture does not even contain the camera's unencrypted traffic");
     let secrets = [&basic(CAMERA), &basic(VIEWER), &token, &lab.worker_token(), "uthorization: B", "mtxfleet-login"];
     let mut heard = 0;
-    // An agent reads its own server so.
+    // Skip `?warm=` sessions, in which an agent reads from its own server.
     for ((to, _), sent) in inside.iter().filter(|(_, sent)| !has(&sent[..sent.len().min(200)], "?warm=")) {
         let begin = String::from_utf8_lossy(&sent[..sent.len().min(200)]);
-        ensure!(!secrets.iter().any(|secret| has(sent, secret)), "a login goes to {to} in clear: {begin}");
+        ensure!(!secrets.iter().any(|secret| has(sent, secret)), "credentials are sent unencrypted to {to}: {begin}");
         ensure!(
             !sent.windows(PIECE).take(50_000).any(|piece| pictures.contains(piece)),
-            "pictures go by {to} in clear: {begin}"
+            "video is sent unencrypted through {to}: {begin}"
         );
         heard += sent.len();
     }
-    ensure!(heard > of_camera.len(), "only {heard} bytes were heard");
+    ensure!(heard > of_camera.len(), "only {heard} bytes were captured");
     Ok(())
 }

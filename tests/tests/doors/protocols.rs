@@ -1,4 +1,4 @@
-//! What a node serves beside plain RTSP, HLS and WebRTC where its configuration says so: RTSP through TLS, RTMP, SRT and MoQ.
+//! Checks access control on the optional protocols: RTSPS, RTMP, SRT and MoQ.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 use super::table::{Credential, people, rtsp, status};
 
-/// For any name, in this folder: as lines of a configuration.
+/// Generates a self-signed certificate in `directory`, and returns the configuration lines that refer to it.
 pub fn certificate(folder: &Path) -> Result<String> {
     let [key, certificate] = ["tls.key", "tls.crt"].map(|name| folder.join(name).display().to_string());
     let make = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=a -keyout";
@@ -25,7 +25,8 @@ pub fn certificate(folder: &Path) -> Result<String> {
     Ok(format!("certificate = \"{certificate}\"\ncertificate_key = \"{key}\"\n"))
 }
 
-/// Beside a node of the lab, a server that lets in whom that does, by all of these.
+/// An extra media server with the same access rules as a node of the test cluster, and with all optional protocols
+/// enabled.
 #[derive(Debug)]
 pub struct Protocols {
     rtsps: SocketAddr,
@@ -37,7 +38,7 @@ pub struct Protocols {
 
 impl Protocols {
     pub async fn beside(lab: &Lab, role: Role) -> Result<Self> {
-        let node = lab.of_role(role).next().context("there is one")?;
+        let node = lab.of_role(role).next().context("it is missing")?;
         let (name, mut loopback) = (NodeId::new(format!("{}-protocols", node.id))?, Loopback::next());
         let folder = lab.folder().join(name.as_str());
         std::fs::create_dir(&folder)?;
@@ -67,11 +68,13 @@ impl Protocols {
         Ok(Self { rtsps, rtmp, srt, moq, _server: server })
     }
 
+    /// Returns whether these credentials are accepted.
+    ///
     /// # Errors
-    /// When one of them lets in whom another one does not.
+    /// Fails if the protocols do not all give the same result.
     pub async fn open(&self, publishes: bool, stream: &str, shown: &Credential) -> Result<bool> {
         let (verb, method) = if publishes { ("publish", "ANNOUNCE") } else { ("read", "DESCRIBE") };
-        // Two cannot publish the same.
+        // Publish to a separate path for each protocol, because a path can have only one publisher.
         let name = |how: &str| if publishes { format!("{stream}-{how}") } else { stream.to_owned() };
         let by_tls = async {
             let tls = Tls::of_this_machine().map_err(anyhow::Error::msg)?;
@@ -82,7 +85,7 @@ impl Protocols {
             None => Default::default(),
         };
         let rtmp = format!("rtmp://{}/{}{of_rtmp}", self.rtmp, name("rtmp"));
-        // ffmpeg gives up after 3 s, which a busy machine may take to shake hands.
+        // ffmpeg's default SRT timeout of 3 s is too short for a busy machine.
         let srt = format!("srt://{}?connect_timeout=20000&streamid={verb}:{}{of_srt}", self.srt, name("srt"));
         let page = format!("https://{}/{}/{}", self.moq, name("moq"), if publishes { verb } else { "" });
         let opened = tokio::try_join!(
@@ -91,12 +94,13 @@ impl Protocols {
             ffmpeg(publishes.then_some("mpegts"), &srt),
             status(shown.at_mediamtx(people().get(page))),
         )?;
-        ensure!([opened.1, opened.2, opened.3] == [opened.0; 3], "through TLS, by RTMP, SRT and MoQ: {opened:?}");
+        ensure!([opened.1, opened.2, opened.3] == [opened.0; 3], "results for RTSPS, RTMP, SRT and MoQ differ: {opened:?}");
         Ok(opened.0)
     }
 }
 
-/// Reads a picture, or publishes a moment of silence in this format. By how it ends, ffmpeg says whether it was let in.
+/// Reads one frame, or publishes half a second of silence in the given format. Returns whether ffmpeg succeeded, which
+/// shows whether it was admitted.
 async fn ffmpeg(publishes: Option<&str>, url: &str) -> Result<bool> {
     let mut run = tokio::process::Command::new(programs::find("ffmpeg")?);
     run.args(["-nostdin", "-loglevel", "error"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

@@ -1,4 +1,5 @@
-//! `docs/security.md`, cell by cell: what a credential opens opens, and what it does not is refused and counted.
+//! Checks every cell of the access tables in `docs/security.md`. Each credential must be accepted where the page says
+//! so, and be rejected and counted everywhere else.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -25,10 +26,10 @@ const PAGE: &str = include_str!("../../../docs/security.md");
 
 const REDIS_USERS: &str = include_str!("../../../docs/ref/redis-users.acl");
 
-/// Only there where a login server or tokens are configured.
+/// The row for an endpoint that exists only if an authentication server or JWTs are configured.
 const DOORMAN: &str = "ask whether a login is good";
 
-/// Doors where the agent counts who came, which each credential tries with and without TLS.
+/// The rows for which the agent counts authentication attempts. Each credential is tried with and without TLS.
 const COUNTED: [&str; 5] = [
     "order: drain, pause, protect",
     "see and change the fleet's settings, with all passwords",
@@ -37,10 +38,10 @@ const COUNTED: [&str; 5] = [
     "play recordings",
 ];
 
-/// What is shown at a door.
+/// The credentials that a client presents.
 #[derive(Debug, Clone, Default)]
 pub struct Credential {
-    /// User and password.
+    /// The user name and password.
     login: Option<(String, String)>,
     token: Option<String>,
 }
@@ -50,7 +51,7 @@ impl Credential {
         Self { login: Some((user.to_owned(), password.to_owned())), token: None }
     }
 
-    /// MediaMTX knows logins only.
+    /// Returns a user name and password. MediaMTX accepts nothing else, so a token is sent as the password.
     pub fn as_login(&self) -> Option<(String, String)> {
         self.login.clone().or_else(|| Some(("anybody".to_owned(), self.token.clone()?)))
     }
@@ -87,28 +88,28 @@ fn credentials(lab: &Lab) -> BTreeMap<&'static str, Credential> {
     ])
 }
 
-/// The rows of the table that begins so, the heading first.
+/// Returns the rows of the table whose heading line starts with `heading`, including the heading row.
 fn table(heading: &str) -> Vec<Vec<&'static str>> {
     let rows = PAGE.lines().skip_while(|line| !line.starts_with(heading)).take_while(|line| line.starts_with('|'));
     let rows = rows.map(|line| line.trim_matches('|').split('|').map(str::trim).collect());
     rows.enumerate().filter(|(number, _)| *number != 1).map(|(_, row)| row).collect()
 }
 
-/// For each row and each of `all`: the row's name, who it is, and whether the last column lets them in.
+/// Returns a tuple of row name, credential name and expected access for each row and each credential in `all`.
 fn cells(table: &[Vec<&'static str>], all: &[&'static str]) -> Vec<(&'static str, &'static str, bool)> {
     let mut cells = Vec::new();
     for row in &table[1..] {
         let named: Vec<_> = row[row.len() - 1].split(", ").collect();
-        assert!(named == ["anybody"] || named.iter().all(|who| all.contains(who)), "who is that: {row:?}");
+        assert!(named == ["anybody"] || named.iter().all(|who| all.contains(who)), "unknown credential in {row:?}");
         cells.extend(all.iter().map(|who| (row[0], *who, named == ["anybody"] || named.contains(who))));
     }
     cells
 }
 
-/// Where the rows are tried.
+/// The servers against which the table's rows are tested.
 struct Doors {
     lab: Lab,
-    /// The ingestion agent's API through TLS.
+    /// The TLS address of the ingestion agent's API.
     tls: SocketAddr,
     doorman: Option<SocketAddr>,
     to_publish: Protocols,
@@ -121,7 +122,7 @@ impl Doors {
         let mut lab = fleet(server, lines, &[]).await?;
         let (folder, tls) = (lab.folder().to_owned(), Loopback::next().port()?);
         let more = format!("[http]\ntls_listen = \"{tls}\"\n{}", certificate(&folder)?);
-        let node = lab.of_role(Role::Ingestion).next().context("there is one")?.id.clone();
+        let node = lab.of_role(Role::Ingestion).next().context("it is missing")?.id.clone();
         let ingestion = lab.node_mut(&node)?;
         ingestion.reconfigure(&folder, |text| text.replacen("[http]\n", &more, 1))?;
         ingestion.restart_agent().await?;
@@ -139,16 +140,17 @@ impl Doors {
     }
 }
 
-/// `lines` of `[access]` beside its users; with a login server or tokens among them, where MediaMTX asks.
+/// Runs the test. `lines` are extra `[access]` settings. If they configure an authentication server or JWTs, `fallback`
+/// is the address to which MediaMTX sends authentication requests.
 pub async fn every_door_opens(server: ServerBinary, lines: &str, doorman: Option<SocketAddr>) {
     let _turn = lab::turn().await;
-    let doors = Doors::build(server, lines, doorman).await.expect("a fleet");
+    let doors = Doors::build(server, lines, doorman).await.expect("the fleet starts");
     let lab = &doors.lab;
     let credentials = credentials(lab);
     let mut cells = cells(&table("| door |"), &credentials.keys().copied().collect::<Vec<_>>());
     assert!(cells.len() > 100, "the table was not found: {cells:?}");
     cells.retain(|(door, ..)| *door != DOORMAN || doorman.is_some());
-    // Together: MediaMTX lets whoever showed a wrong password wait for some seconds.
+    // Run all attempts concurrently, because MediaMTX delays its response to a wrong password by several seconds.
     let tried = join_all(cells.iter().map(async |(door, credential, _)| {
         let opens = opens(&doors, door, credential, &credentials[credential]).await;
         opens.unwrap_or_else(|error| panic!("{door} as {credential}: {error:?}"))
@@ -160,7 +162,7 @@ pub async fn every_door_opens(server: ServerBinary, lines: &str, doorman: Option
         .filter(|((.., opens), tried)| opens != *tried)
         .map(|((door, credential, _), opens)| format!("{door} as {credential}: {opens}"))
         .collect();
-    assert!(wrong.is_empty(), "docs/security.md says otherwise:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "these results contradict docs/security.md:\n{}", wrong.join("\n"));
 
     let refused = 2 * cells.iter().filter(|(door, _, opens)| COUNTED.contains(door) && !opens).count();
     let is_refused = |count: f64| count == refused as f64;
@@ -174,13 +176,13 @@ pub async fn every_door_opens(server: ServerBinary, lines: &str, doorman: Option
     }
     if lines.contains("http = ") {
         let unheard = Credential::login("anna", UNHEARD);
-        assert!(!opens(&doors, "play recordings", "anna", &unheard).await.expect("answered"));
+        assert!(!opens(&doors, "play recordings", "anna", &unheard).await.expect("the request succeeds"));
         counted(lab, "mtxfleet_access_unanswered_total", "", |count| count >= 1.0).await.expect("counted");
     }
     redis_opens_to_its_users(lab).await.expect("as the page says");
 }
 
-/// Waits until an ingestion agent shows such a count: its page may be a moment old.
+/// Waits until an ingestion agent's metric satisfies `is_so`. The metrics page may be slightly out of date.
 async fn counted(lab: &Lab, name: &str, label: &str, is_so: impl Fn(f64) -> bool) -> Result<()> {
     wait_for(format!("{name} with {label:?}"), PATIENCE, async || {
         let count = figure(lab, name, label).await?;
@@ -190,15 +192,15 @@ async fn counted(lab: &Lab, name: &str, label: &str, is_so: impl Fn(f64) -> bool
     .await
 }
 
-/// Sum of an ingestion agent's figures with this label.
+/// Returns the sum of an ingestion agent's metrics with this name and label.
 async fn figure(lab: &Lab, name: &str, label: &str) -> Result<f64> {
-    let agent = &lab.of_role(Role::Ingestion).next().context("there is one")?.agent;
+    let agent = &lab.of_role(Role::Ingestion).next().context("it is missing")?.agent;
     let page = client().get(agent.url() + "/metrics").send().await?.text().await?;
     let lines = page.lines().filter(|line| line.starts_with(name) && line.contains(label));
     Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
 }
 
-/// Takes whatever certificate it is shown.
+/// Returns an HTTP client that accepts any certificate.
 pub fn people() -> &'static reqwest::Client {
     static CLIENT: OnceLock<reqwest::Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
@@ -209,9 +211,9 @@ pub fn people() -> &'static reqwest::Client {
 
 async fn opens(doors: &Doors, door: &str, name: &str, shown: &Credential) -> Result<bool> {
     let lab = &doors.lab;
-    let ingestion = lab.of_role(Role::Ingestion).next().context("there is one")?;
-    let distribution = lab.of_role(Role::Distribution).next().context("there is one")?;
-    let web = distribution.server.at.web.context("it serves browsers")?;
+    let ingestion = lab.of_role(Role::Ingestion).next().context("it is missing")?;
+    let distribution = lab.of_role(Role::Distribution).next().context("it is missing")?;
+    let web = distribution.server.at.web.context("the web ports are not enabled")?;
     let mediamtx = async |method: Method, url: String| status(shown.at_mediamtx(client().request(method, url))).await;
     let agent = async |method: Method, path: &str| {
         let ask = |url: String| status(shown.at_agent(people().request(method.clone(), url + path)));
@@ -239,10 +241,10 @@ async fn opens(doors: &Doors, door: &str, name: &str, shown: &Credential) -> Res
             let pages = ["/", "/v1/fleet", "/metrics", "/v1/events?replay=0"];
             Ok(try_join_all(pages.map(|path| agent(get.clone(), path))).await?.iter().all(|opens| *opens))
         }
-        // Nothing to bring back: refused, but heard.
+        // There is no drain to cancel, so the request fails, but only after authentication.
         "order: drain, pause, protect" => agent(Method::DELETE, "/v1/drain").await,
         "see and change the fleet's settings, with all passwords" => agent(get, "/v1/settings").await,
-        // Without a question: refused, but heard.
+        // The request has no body and fails, but only after authentication.
         "fetch these as a node does" => agent(Method::POST, "/v1/settings/versions").await,
         "report as a worker" => agent(Method::POST, "/v1/worker-reports").await,
         "play recordings" => agent(get, "/v1/recordings/cam1").await,
@@ -262,9 +264,9 @@ async fn opens(doors: &Doors, door: &str, name: &str, shown: &Credential) -> Res
             rtsp(TcpStream::connect(doors.relay.address).await?, "DESCRIBE", "cam1", shown).await
         }
         "figures of a relay or a worker" => {
-            // That one is there once it reads something.
+            // This metric appears once the relay reads a stream.
             let figure = async || doors.relay.figure("mtxfleet_relay_streams").await;
-            wait_for("a relay's figures", PATIENCE, figure).await.map(|_| true)
+            wait_for("the relay's metrics", PATIENCE, figure).await.map(|_| true)
         }
         "be a node of the fleet" => match name {
             "agent" => Ok(ingestion.agent.fleet().await?.members.len() == lab.nodes.len()),
@@ -274,9 +276,9 @@ async fn opens(doors: &Doors, door: &str, name: &str, shown: &Credential) -> Res
     }
 }
 
-/// Whether a request came past the door; what is behind it may have no use for it.
+/// Returns whether a request passed authentication, even if it then failed for another reason.
 pub async fn status(request: reqwest::RequestBuilder) -> Result<bool> {
-    // The first reader of a stream over HLS waits until there is something to play.
+    // The first HLS request waits until the stream has segments.
     let status = request.timeout(PATIENCE).send().await?.status();
     ensure!(!status.is_server_error(), "{status}");
     Ok(!matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))
@@ -313,7 +315,7 @@ async fn says(at: SocketAddr, question: &str, word: &str) -> Result<bool> {
     Ok(ask(TcpStream::connect(at).await?, question).await?.contains(word))
 }
 
-/// The first that is answered.
+/// Sends a request and returns the first bytes of the response.
 async fn ask(mut to: impl AsyncRead + AsyncWrite + Unpin, question: &str) -> Result<String> {
     to.write_all(question.as_bytes()).await?;
     to.flush().await?;
@@ -322,10 +324,11 @@ async fn ask(mut to: impl AsyncRead + AsyncWrite + Unpin, question: &str) -> Res
     Ok(String::from_utf8_lossy(&answer[..length]).into_owned())
 }
 
-/// Gossip that only shows a credential, in the place of the seal: it is counted as refused.
+/// Sends a gossip datagram that contains the credential instead of being encrypted with the cluster key, and waits
+/// until it is counted as refused.
 async fn is_heard(lab: &Lab, shown: &Credential) -> Result<bool> {
-    let agent = &lab.of_role(Role::Ingestion).next().context("there is one")?.agent;
-    let at = agent.member().await?.facts.context("known")?.gossip;
+    let agent = &lab.of_role(Role::Ingestion).next().context("it is missing")?.agent;
+    let at = agent.member().await?.facts.context("it is not known")?.gossip;
     let refused = async || figure(lab, "mtxfleet_gossip_refused_datagrams_total", "reason").await;
     let before = refused().await?;
     let word = format!("{shown:?}").repeat(4);
@@ -338,9 +341,9 @@ async fn is_heard(lab: &Lab, shown: &Credential) -> Result<bool> {
     Ok(false)
 }
 
-/// With the users of the file that is shipped.
+/// Checks the Redis table, using the users from the ACL file that the project ships.
 async fn redis_opens_to_its_users(lab: &Lab) -> Result<()> {
-    let redis = lab.redis.as_ref().context("there is one")?;
+    let redis = lab.redis.as_ref().context("it is missing")?;
     let mut admin = redis.connect().await?;
     for user in REDIS_USERS.replace("{fleet}", &format!("{{{}}}", lab::CLUSTER)).lines() {
         let mut set = redis::cmd("ACL");
@@ -377,14 +380,15 @@ async fn redis_opens_to_its_users(lab: &Lab) -> Result<()> {
     let users =
         log.into_iter().filter_map(|mut entry| redis::from_redis_value::<String>(entry.remove("username")?).ok());
     let in_log: BTreeSet<String> = users.collect();
-    // Who does not log in is refused before there is anything to log.
+    // An unauthenticated client is rejected before Redis logs anything.
     let refused = cells.iter().filter(|(_, user, may)| !may && *user != "nobody");
     let refused: BTreeSet<String> = refused.map(|(_, user, _)| (*user).to_owned()).collect();
     ensure!(refused.is_subset(&in_log), "{refused:?} were refused, and ACL LOG has {in_log:?}");
     Ok(())
 }
 
-/// Files of the table that keys name or the agent writes, and not `mtxfleet init`.
+/// Entries in the table of files that `mtxfleet init` does not create, because configuration keys name them or the
+/// agent writes them.
 const NAMED: [&str; 9] = [
     "http.token",
     "worker.token",
@@ -397,10 +401,10 @@ const NAMED: [&str; 9] = [
     "--certificate",
 ];
 
-/// Which other accounts of a machine cannot read: as `mtxfleet init` writes it, or the units of systemd have it.
+/// Other users must not be able to read these files, as `mtxfleet init` or the systemd units create them.
 #[test]
 fn no_other_account_reads_the_files_of_the_table() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let fleet = folder.path().join("mtxfleet");
     let mut init = std::process::Command::new(programs::of_workspace("mtxfleet").expect("built"));
     let init = init.args(["init", "--role", "ingestion", "--advertise", "127.77.0.1", "--directory"]).arg(&fleet);

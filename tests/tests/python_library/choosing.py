@@ -1,4 +1,4 @@
-"""Which pictures a program gets, and what it is told of the others: frames made here, and no camera."""
+"""Tests which pictures a program gets and how skipped ones are reported, using synthetic frames and no camera."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ RATE = 25
 
 
 def encoded(count, b_frames=2):
-    """In the order in which a camera sends them, with a keyframe in ten."""
+    """Returns encoded frames in decode order, with a keyframe every ten frames."""
     encoder = av.CodecContext.create("libx264", "w")
     encoder.width, encoder.height, encoder.pix_fmt, encoder.time_base = 320, 240, "yuv420p", Fraction(1, RATE)
     encoder.options = {"preset": "ultrafast", "x264-params": f"keyint=10:scenecut=0:b-adapt=0:bframes={b_frames}"}
@@ -36,7 +36,7 @@ def frame(number, data, keyframe, skipped=0, gap=None):
 
 
 def given(frames, after=None, **wanted):
-    """The numbers of the pictures that are given, and how many were passed over before each."""
+    """Returns the delivered pictures, and each one's frame number and count of skipped frames."""
     track = SimpleNamespace(codec="h264", clock_rate=90_000)
     source = SimpleNamespace(has_more=lambda: False)
     start = SimpleNamespace(after=after)
@@ -47,14 +47,14 @@ def given(frames, after=None, **wanted):
     return pictures, [(picture.frame.rtp_time * RATE // 90_000, picture.skipped) for picture in pictures]
 
 
-def as_many_as_asked_for():
+def sampling_options_select_frames():
     frames = [frame(*one) for one in encoded(60)]
     every_fifth = [(0, 0)] + [(number, 4) for number in range(5, 60, 5)]
     assert given(frames, every=5)[1] == every_fifth
     assert given(frames, fps=5)[1] == every_fifth
     assert given(frames, keyframes=True)[1] == [(0, 0)] + [(number, 9) for number in range(10, 60, 10)]
-    assert len(given(frames, fps=100)[1]) > 55, "a camera that sends fewer is given whole"
-    # After a restart, the part of a second in which the last picture was given is over.
+    assert len(given(frames, fps=100)[1]) > 55, "an fps above the camera's rate must deliver every frame"
+    # After a restart, the interval that contained the last delivered picture is skipped.
     assert given(frames[10:], after=10 * 90_000 // RATE, fps=5)[1][0] == (15, 0)
 
 
@@ -66,7 +66,7 @@ def scaled():
     assert {picture.image.shape for picture in pictures} == {(48, 64)}
 
 
-def what_was_left_out_comes_with_the_picture_behind_it():
+def skips_and_gaps_are_reported_on_the_next_picture():
     for b_frames in (0, 2):
         sent = encoded(60, b_frames)
         behind = next(at for at, (number, _, keyframe) in enumerate(sent) if keyframe and number == 30)
@@ -85,15 +85,15 @@ def what_was_left_out_comes_with_the_picture_behind_it():
 
 
 def finishable(sent, finished):
-    """Frames that note their place when they are finished with."""
-    alike = {"gap": None, "skipped": 0, "decode_only": False}
+    """Returns frames that append their index to `finished` when they are marked as done."""
+    common = {"gap": None, "skipped": 0, "decode_only": False}
     return [
-        SimpleNamespace(data=data, keyframe=keyframe, done=lambda at=at: finished.append(at), **alike)
+        SimpleNamespace(data=data, keyframe=keyframe, done=lambda at=at: finished.append(at), **common)
         for at, (_, data, keyframe) in enumerate(sent)
     ]
 
 
-def a_picture_finishes_what_was_shown_up_to_it_however_far_the_decoder_is_ahead():
+def done_covers_only_frames_displayed_so_far():
     sent = encoded(30) * 50
     for keyframes, nth, last in ((True, 1, 10), (False, 0, 0), (False, 1, 0), (False, 3, 3), (False, 9, 9)):
         finished, decoder = [], Decoder("h264", checkpoints=True, keyframes=keyframes, size=(2, 2), threads=1)
@@ -102,25 +102,25 @@ def a_picture_finishes_what_was_shown_up_to_it_however_far_the_decoder_is_ahead(
         assert finished == [last], (keyframes, nth, finished)
 
 
-def a_damaged_frame_costs_the_pictures_up_to_the_next_keyframe():
-    """FFmpeg has more words for it than "invalid data", above all of H.265."""
+def corrupted_frame_drops_pictures_until_the_next_keyframe():
+    """FFmpeg reports corrupted input with errors other than "invalid data", especially for H.265."""
     for error in (av.error.PermissionError, av.error.PatchWelcomeError):
         decoder = Decoder("h264")
         decoder._context = mock.Mock(wraps=decoder._context)
         decoder._context.decode.side_effect = [mock.DEFAULT] * 5 + [error(1, "damaged")] + [mock.DEFAULT] * 10
         shown = [picture.frame.rtp_time // 3600 for one in encoded(20, 0) for picture in decoder.decode(frame(*one))]
         assert shown == [*range(5), *range(10, 20)], shown
-    # Of packets that hold no NAL unit. FFmpeg would take it for the end of the stream.
+    # Packets without a NAL unit give an empty frame, which FFmpeg would treat as the end of the stream.
     sent = encoded(20, 0)
     assert len(given([frame(*one) for one in [*sent[:5], (4, b"", False), *sent[5:]]])[1]) == 20
 
 
-async def a_wait_that_is_cancelled_as_its_batch_comes_loses_nothing():
+async def cancelled_wait_does_not_lose_its_batch():
     numbers = itertools.count()
     cameras = mtxfleet.Watch(SimpleNamespace(next=lambda: (next(numbers),), close=lambda: None))
     waits = asyncio.ensure_future(anext(cameras))
     await asyncio.sleep(0)
-    # Another task keeps the loop busy until the batch is there, and the time is over.
+    # Block the event loop until the batch is ready, and then cancel the wait as a timeout would.
     time.sleep(0.2)  # noqa: ASYNC251
     waits.cancel()
     with contextlib.suppress(asyncio.CancelledError):
@@ -128,25 +128,25 @@ async def a_wait_that_is_cancelled_as_its_batch_comes_loses_nothing():
     assert list(await anext(cameras)) == [0]
 
 
-def by_what_the_machine_has():
+def options_are_validated():
     Decoder("h264", hardware="auto")
     for wrong in ({"hardware": "abacus"}, {"size": (0, 5)}, {"fps": 0}, {"fps": float("nan")}, {"every": 0}):
         with contextlib.suppress(ValueError):
             given([frame(*one) for one in encoded(1)], **wrong)
-            raise AssertionError(f"{wrong} is taken")
+            raise AssertionError(f"{wrong} was accepted")
     with contextlib.suppress(ValueError):
         mtxfleet.watch("cam1", url="rtsp://127.0.0.1:1", cluster="lab", checkpoints=True)
-        raise AssertionError("nobody could find those checkpoints again")
+        raise AssertionError("checkpoints without a worker name must be rejected")
     with contextlib.suppress(ValueError):
         mtxfleet.watch("site/*", url="rtsp://127.0.0.1:1", cluster="lab", agents=[])
-        raise AssertionError("nobody says which cameras those are")
+        raise AssertionError("a pattern without agents must be rejected")
 
 
 if __name__ == "__main__":
-    as_many_as_asked_for()
+    sampling_options_select_frames()
     scaled()
-    what_was_left_out_comes_with_the_picture_behind_it()
-    a_picture_finishes_what_was_shown_up_to_it_however_far_the_decoder_is_ahead()
-    a_damaged_frame_costs_the_pictures_up_to_the_next_keyframe()
-    asyncio.run(a_wait_that_is_cancelled_as_its_batch_comes_loses_nothing())
-    by_what_the_machine_has()
+    skips_and_gaps_are_reported_on_the_next_picture()
+    done_covers_only_frames_displayed_so_far()
+    corrupted_frame_drops_pictures_until_the_next_keyframe()
+    asyncio.run(cancelled_wait_does_not_lose_its_batch())
+    options_are_validated()

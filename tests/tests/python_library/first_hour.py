@@ -1,4 +1,4 @@
-"""A program of somebody who tries the library: every step asserts what the guide says. `cam1` is there, with B-frames."""
+"""Exercises the library as a new user would, and asserts what the guide says. Needs `cam1` with B-frames."""
 
 import asyncio
 import contextlib
@@ -18,17 +18,17 @@ from mtxfleet.pictures import Decoder, pictures
 logs = []
 
 
-class Kept(logging.Handler):
+class LogCollector(logging.Handler):
     def emit(self, record):
         logs.append((time.monotonic(), record.levelno, record.getMessage()))
 
 
-logging.getLogger("mtxfleet").addHandler(Kept())
+logging.getLogger("mtxfleet").addHandler(LogCollector())
 logging.getLogger("mtxfleet").setLevel(logging.INFO)
 
 
 def logged(*parts, within, level=logging.WARNING):
-    """When a warning with all these parts came."""
+    """Waits for a log message at this level that contains all the parts, and returns its time."""
     end = time.monotonic() + within
     while True:
         for at, of, text in logs.copy():
@@ -38,18 +38,18 @@ def logged(*parts, within, level=logging.WARNING):
         time.sleep(0.02)
 
 
-def one_look():
+def snapshot():
     with Stream("cam1", "look", latest=True) as stream:
         first = stream.picture(timeout=30)
         assert first.image.ndim == 3 and stream.state == "live", stream
         with contextlib.suppress(TimeoutError):
             stream.picture(timeout=0.001)
-            raise AssertionError("the next one takes 40 ms")
+            raise AssertionError("the next frame takes 40 ms, so this must time out")
         assert stream.picture(size=(32, 18), timeout=30).image.shape == (18, 32, 3)
         begun = time.monotonic()
         second = stream.picture("gray")
         assert second.image.ndim == 2 and second.frame.rtp_time != first.frame.rtp_time
-        print("second look after", round(time.monotonic() - begun, 3))
+        print("second snapshot after", round(time.monotonic() - begun, 3))
         assert stream.next(timeout=30) is not None, "it is still open"
     for use in (stream.open, stream.picture, lambda: iter(stream), lambda: next(pictures(stream))):
         try:
@@ -57,12 +57,12 @@ def one_look():
         except mtxfleet.Closed as error:
             assert "cam1" in str(error), error
         else:
-            raise AssertionError("a closed stream that says nothing")
+            raise AssertionError("a closed stream must raise Closed")
     assert stream.next() is None
 
 
-def a_look_in_asyncio():
-    async def look():
+def snapshot_in_asyncio():
+    async def snapshots():
         async with Stream("cam1", "alook", latest=True) as stream:
             first = await stream.apicture()
             with contextlib.suppress(asyncio.TimeoutError):
@@ -71,7 +71,7 @@ def a_look_in_asyncio():
             assert first.image.ndim == 3 and second.image.ndim == 2
             assert second.frame.rtp_time != first.frame.rtp_time
 
-    asyncio.run(look())
+    asyncio.run(snapshots())
 
 
 def take(count, **how):
@@ -79,7 +79,7 @@ def take(count, **how):
     for picture in pictures(Stream("cam1", "some"), **how):
         found.append(picture)
         if how.get("latest"):
-            # A slow detector.
+            # Simulate a slow detector.
             time.sleep(0.3)
         if len(found) == count:
             return found
@@ -94,13 +94,13 @@ def some_pictures():
     logs.clear()
     newest = take(8, latest=True)
     assert not any("slower" in text for _, _, text in logs), logs
-    # 0.3 s are 7 pictures of 25 a second: about as many are passed over each time, and the delay does not grow.
+    # At 25 frames per second, about 7 frames are skipped in each 0.3 s, and the delay must not grow.
     assert all(picture.skipped >= 3 for picture in newest[2:]), [picture.skipped for picture in newest]
     ticks = newest[-1].frame.rtp_time - newest[2].frame.rtp_time
     assert ticks / 90_000 > 1.2, ticks
 
 
-def a_machine_slower_than_the_camera():
+def decoder_slower_than_the_camera():
     decode = Decoder._decode
 
     def slowly(self, frame):
@@ -145,7 +145,7 @@ def mistakes():
         for part in ("url", "cluster", "worker id", "via", "latest", "buffer", "leg_timeout", "journal"):
             assert part in str(error), f"{part} is missing in:\n{error}"
     else:
-        raise AssertionError("nothing is wrong with that")
+        raise AssertionError("invalid options were accepted")
     try:
         Stream(
             "cam1",
@@ -160,15 +160,15 @@ def mistakes():
         )
     except ValueError as error:
         for part in ("url", "buffer", "latest", "open_timeout", "agents", "on_discontinuity"):
-            assert str(error).count(f"{part}:") == 1, f"{part} is not there once in:\n{error}"
+            assert str(error).count(f"{part}:") == 1, f"{part} must appear exactly once in:\n{error}"
     else:
-        raise AssertionError("those are of other types")
+        raise AssertionError("options of the wrong type were accepted")
     try:
         Stream("cam1", "w", url="rtsps://live.example", cluster="lab", authority="/nowhere/ca.pem")
     except ValueError as error:
         assert "/nowhere/ca.pem" in str(error), error
     else:
-        raise AssertionError("there is no such authority")
+        raise AssertionError("a missing CA file was accepted")
     os.environ.update(environment)
 
     begun = time.monotonic()
@@ -178,18 +178,18 @@ def mistakes():
     except mtxfleet.NotOpened as error:
         assert "nobody publishes cam99" in str(error), error
     assert nowhere.state == "closed", nowhere
-    said = logged("nobody publishes cam99", within=0) - begun
-    assert said < 2, said
+    delay = logged("nobody publishes cam99", within=0) - begun
+    assert delay < 2, delay
 
     try:
         next(pictures(Stream("cam1", "blind"), track=7))
     except ValueError as error:
         assert "cam1 has no H.264 or H.265 in track 7" in str(error), error
     else:
-        raise AssertionError("it has no such track")
+        raise AssertionError("a missing track was accepted")
 
     with Stream("cam1", "astray", cluster="elsewhere", worker_token="guessed") as stream:
-        assert stream.next(timeout=30) is not None, "frames come all the same"
+        assert stream.next(timeout=30) is not None, "frames must arrive despite the wrong cluster name"
         logged("cam1", "check `cluster`", within=5)
     with Stream("cam1", "guessing", worker_token="guessed"):
         logged("cam1", "worker_token", within=5)
@@ -198,8 +198,8 @@ def mistakes():
         logged("cam1", "http://127.0.0.1:1", within=5)
 
 
-class Line:
-    """What lies between a worker and the load balancer, and can be cut."""
+class Proxy:
+    """A TCP proxy between the worker and the load balancer, whose connections can be cut."""
 
     def __init__(self, url):
         host, port = url.removeprefix("rtsp://").rsplit(":", 1)
@@ -232,7 +232,7 @@ class Line:
 
 
 def an_outage():
-    line = Line(os.environ["MTXFLEET_URL"])
+    line = Proxy(os.environ["MTXFLEET_URL"])
     with Stream("cam1", "cut-off", url=line.url) as stream:
         stream.next(timeout=30)
         logs.clear()
@@ -244,10 +244,10 @@ def an_outage():
 
 
 STEPS = (
-    one_look,
-    a_look_in_asyncio,
+    snapshot,
+    snapshot_in_asyncio,
     some_pictures,
-    a_machine_slower_than_the_camera,
+    decoder_slower_than_the_camera,
     pickled,
     mistakes,
     an_outage,

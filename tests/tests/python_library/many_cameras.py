@@ -1,4 +1,4 @@
-"""Several cameras in one loop. `cam1` to `cam3` are there; the test beside ends `cam1` and starts `late` once it is told to."""
+"""Reads several cameras in one loop. Needs `cam1` to `cam3`. On cue, the Rust test kills `cam1` and starts `late`."""
 
 import asyncio
 import contextlib
@@ -23,31 +23,31 @@ def threads():
 
 
 def cameras_come_and_go():
-    seen, told, ages, without = set(), False, [], 0
+    seen, announced, ages, without = set(), False, [], 0
     for batch in mtxfleet.watch("*", size=(64, 36), fps=5):
         assert batch.images.shape == (len(batch), 36, 64, 3), batch
-        assert len({picture.stream for picture in batch}) == len(batch), "one of each"
+        assert len({picture.stream for picture in batch}) == len(batch), "at most one picture per camera"
         for picture, image in zip(batch, batch.images, strict=True):
             assert (picture.image == image).all() and image.any()
             ages.append(time.time() - picture.frame.received)
         seen |= {picture.stream for picture in batch}
-        if seen >= ALL and not told:
-            told = True
+        if seen >= ALL and not announced:
+            announced = True
             print("all are there", flush=True)
-        # It holds up nobody that one is gone.
+        # The other cameras must keep delivering after one is gone.
         without = without + 1 if {picture.stream for picture in batch} == {"cam2", "cam3", "late"} else 0
         if without == 10:
             break
     del batch, picture
     ages.sort()
     print(
-        "age in the middle",
+        "median age",
         round(ages[len(ages) // 2], 3),
-        "and at worst",
+        "maximum age",
         round(ages[-1], 3),
     )
     assert ages[len(ages) // 2] < 0.3, ages
-    assert not threads(), "whoever leaves the loop ends it"
+    assert not threads(), "leaving the loop must stop the watcher"
 
 
 def a_slow_program_gets_newer_pictures():
@@ -56,7 +56,7 @@ def a_slow_program_gets_newer_pictures():
             if nth > 3:
                 assert all(picture.skipped > 10 for picture in batch), [picture.skipped for picture in batch]
                 assert all(time.time() - picture.frame.received < 0.5 for picture in batch)
-                assert {picture.stream for picture in batch} == {"cam2", "cam3"}, "both had time"
+                assert {picture.stream for picture in batch} == {"cam2", "cam3"}, "both cameras had time to deliver"
                 assert all(picture.wall is not None for picture in batch)
             if nth == 6:
                 break
@@ -84,7 +84,7 @@ def closed_in_its_loop():
 
 
 def every_picture_once(journal):
-    """Over two lives, the first of which ends without a word about its last pictures."""
+    """Runs twice. Each run stops without marking its last batch as done."""
     times = {"cam2": [], "cam3": []}
     rules = mtxfleet.Checkpoints(explicit=True, every_frames=1, journal=journal)
     for _ in range(2):
@@ -98,7 +98,7 @@ def every_picture_once(journal):
                 break
             for picture in batch:
                 found, now = times[picture.stream], picture.frame.rtp_time
-                # A checkpoint cannot stand between a picture and the two B-frames that are sent after it, and shown before.
+                # A checkpoint cannot separate a frame from the two B-frames that follow it but are shown earlier.
                 is_again = (
                     picture.stream == "cam2"
                     and picture.frame.replayed
@@ -139,7 +139,7 @@ async def in_asyncio():
 
 
 def one_journal_and_two_programs():
-    """The one that began first is told."""
+    """The older of two programs with the same worker name gets `Superseded`."""
     with tempfile.TemporaryDirectory() as journal, mock.patch.dict(os.environ):
         os.environ.pop("MTXFLEET_REDIS", None)
         old, new = (
@@ -153,12 +153,12 @@ def one_journal_and_two_programs():
                     for _ in range(500):
                         new.next(timeout=30)
                         old.next(timeout=30)
-                    raise AssertionError("both go on")
-                assert new.next(timeout=30) is not None, "the new one goes on"
+                    raise AssertionError("the old stream was not superseded")
+                assert new.next(timeout=30) is not None, "the new stream must continue"
 
 
 def plates_through_crashes(example):
-    """The example of the guide, killed at any moment and started again, has each picture once."""
+    """The guide's example must process each picture exactly once, even if it is killed and restarted at any time."""
 
     def times(stream):
         with contextlib.suppress(sqlite3.OperationalError):
@@ -168,11 +168,11 @@ def plates_through_crashes(example):
 
     with tempfile.TemporaryDirectory() as folder:
         database = sqlite3.connect(f"{folder}/plates.db")
-        for life in range(1, 5):
+        for run in range(1, 5):
             with subprocess.Popen([sys.executable, example], cwd=folder) as program:
                 end = time.monotonic() + 60
-                while min(len(times("cam2")), len(times("cam3"))) < 37 * life:
-                    assert program.poll() is None and time.monotonic() < end, "it finds nothing"
+                while min(len(times("cam2")), len(times("cam3"))) < 37 * run:
+                    assert program.poll() is None and time.monotonic() < end, "the example stored no results"
                     time.sleep(0.05)
                 program.kill()
         for stream in ("cam2", "cam3"):

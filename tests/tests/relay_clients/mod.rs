@@ -1,5 +1,5 @@
-//! OpenCV, PyAV and GStreamer, which know nothing of the fleet, read from `mtxfleet relay` straight through a drain and a
-//! crash.
+//! Tests that unmodified OpenCV, PyAV and GStreamer clients read from `mtxfleet relay` through a drain and a crash
+//! without losing frames.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -18,14 +18,14 @@ use mtxfleet_wire::{DrainOutcome, LegEnd};
 
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
-/// How much each reader writes before the drain and after it: two seconds and more.
+/// Frames that each reader must write before and after the drain (more than two seconds).
 const AT_REST: u64 = 60;
 
-/// A program that reads, and what it writes.
+/// A client program and its output file.
 struct Reader {
     process: Process,
     file: PathBuf,
-    /// Bytes of [`Reader::file`] for one frame, about.
+    /// The approximate number of bytes per frame in [`Reader::file`].
     per_frame: u64,
 }
 
@@ -38,7 +38,7 @@ impl Reader {
         std::fs::metadata(&self.file).map_or(0, |file| file.len())
     }
 
-    /// It reads on, and has written so many frames more.
+    /// Waits until the program has written this many more frames.
     async fn wait_for_more(&mut self, frames: u64) {
         let wanted = self.written() + frames * self.per_frame;
         let (name, file, process) = (self.process.name().to_owned(), &self.file, &mut self.process);
@@ -52,10 +52,10 @@ impl Reader {
         .expect("it reads");
     }
 
-    /// What it wrote until now.
+    /// Stops the program and returns its output.
     fn stop(mut self) -> (Vec<u8>, Instant) {
         let ended = Instant::now();
-        self.process.check_alive().expect("it was never cut off");
+        self.process.check_alive().expect("it was never disconnected");
         self.process.stop();
         (std::fs::read(&self.file).expect("written"), ended)
     }
@@ -78,12 +78,12 @@ async fn opencv_pyav_and_gstreamer_read_through_a_drain_and_a_crash_and_miss_no_
 async fn programs_miss_no_frame(server: ServerBinary) {
     let _turn = lab::turn().await;
     let kind = server.kind.to_string();
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a temporary directory");
     let python = match Python::install(&["av", "numpy", "opencv-python-headless"], folder.path()).await {
         Ok(python) => python,
         Err(error) => return notes::skipped("OpenCV, PyAV and GStreamer at the relay", &format!("{error:#}")),
     };
-    let mut lab = Lab::builder().cameras([CameraKind::H264]).server(server).start().await.expect("a fleet");
+    let mut lab = Lab::builder().cameras([CameraKind::H264]).server(server).start().await.expect("the fleet starts");
     let truth = lab.record_camera("cam1").await.expect("owned");
     let owner = lab.url_at_owner("cam1").await.expect("owned");
     let mut kept = FfmpegReader::start("truth", &owner, VideoCodec::H264, lab.folder(), &lab.logs()).expect("it runs");
@@ -122,18 +122,18 @@ async fn programs_miss_no_frame(server: ServerBinary) {
         reader.wait_for_more(AT_REST).await;
     }
 
-    let legs = lab.legs_of("cam1").await.expect("answered");
+    let legs = lab.legs_of("cam1").await.expect("the request succeeds");
     let node = legs[0].0.clone();
     let record =
-        drain::run(&lab.node(&node).expect("there").agent, "test", DRAIN_WITHIN, |_| {}).await.expect("it ends");
+        drain::run(&lab.node(&node).expect("it exists").agent, "test", DRAIN_WITHIN, |_| {}).await.expect("it ends");
     assert_eq!(record.outcome, DrainOutcome::Completed);
     assert!(record.legs.iter().any(|leg| matches!(leg.how, LegEnd::Moved(_))), "{record:#?}");
     for reader in &mut readers {
         reader.wait_for_more(AT_REST).await;
     }
 
-    let legs = lab.legs_of("cam1").await.expect("answered");
-    let node = lab.node_mut(&legs[0].0).expect("there");
+    let legs = lab.legs_of("cam1").await.expect("the request succeeds");
+    let node = lab.node_mut(&legs[0].0).expect("it exists");
     node.server.process.kill();
     node.agent.process.kill();
     for reader in &mut readers {
@@ -144,8 +144,8 @@ async fn programs_miss_no_frame(server: ServerBinary) {
     let names: Vec<String> = readers.iter().map(|reader| reader.process.name().to_owned()).collect();
     let read: Vec<(Vec<u8>, Instant)> = readers.into_iter().map(Reader::stop).collect();
     let recording = truth.stop().await;
-    assert_eq!(recording.ends, Vec::<String>::new(), "the recording was cut off");
-    // The same decoder on what the camera sent, to know what each picture looks like.
+    assert_eq!(recording.ends, Vec::<String>::new(), "the reference recording was disconnected");
+    // Decode the reference recording with the same decoder, to get the expected hash of each frame.
     let sent = kept.stop_with_file().expect("it ran to the end");
     let pictures_sent = file("sent.txt");
     let mut decoding =
@@ -163,7 +163,7 @@ async fn programs_miss_no_frame(server: ServerBinary) {
         } else {
             let hashes = vcl_hashes_annex_b(VideoCodec::H264, &data);
             let frames: Vec<Arrival> = hashes.into_iter().map(|hash| Arrival { hash, at: ended }).collect();
-            let found = compare(&recording.arrivals, &frames, ended).expect("comparable");
+            let found = compare(&recording.arrivals, &frames, ended).expect("the frames can be compared");
             assert!(found.is_perfect(), "{name}: {found:#?}");
             found.received as usize
         };
@@ -171,18 +171,18 @@ async fn programs_miss_no_frame(server: ServerBinary) {
     }
 }
 
-/// From the first picture that both have, one follows the other without a picture left out, repeated or changed. A reader
-/// that comes in between two keyframes may show something of its own before.
+/// Asserts that, from the first shared frame on, the reader has exactly the frames that were sent. A reader that joins
+/// between keyframes may output other frames before that.
 fn assert_part_of(sent: &str, read: &str) -> usize {
     let sent: Vec<&str> = sent.lines().collect();
     let mut read: Vec<&str> = read.lines().collect();
-    // Written to while it was stopped.
+    // The last line may be incomplete, because the program was stopped while writing.
     read.pop_if(|last| last.len() < 16);
     let first = read.iter().position(|picture| sent.contains(picture)).expect("something in common");
     let read = &read[first..];
     let start = sent.iter().position(|picture| *picture == read[0]).expect("it is one of them");
     let differs = read.iter().zip(&sent[start..]).position(|(read, sent)| read != sent);
-    assert_eq!(differs, None, "of {} pictures, after {first} at the start", read.len());
-    assert!(read.len() as u64 > AT_REST, "{} pictures only", read.len());
+    assert_eq!(differs, None, "of {} frames, after skipping {first} at the start", read.len());
+    assert!(read.len() as u64 > AT_REST, "only {} frames", read.len());
     read.len().min(sent.len() - start)
 }

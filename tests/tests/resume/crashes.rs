@@ -1,4 +1,4 @@
-//! Crashes of distribution nodes, under workers with one leg and with two.
+//! Tests crashes of distribution nodes with workers that have one leg and workers that have two.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use mtxfleet_tests::server_binary::ServerBinary;
 
 use super::{WITHIN, real, stand_in};
 
-/// Frames that every worker gets before and after the crash.
+/// Frames that every worker must receive before and after the crash.
 const AT_REST: usize = 75;
 
-/// A dozen frames.
+/// How long HAProxy stays suspended after the crash: about a dozen frames.
 const HEARD_AFTER: Duration = Duration::from_millis(500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -30,29 +30,30 @@ pub async fn a_killed_distribution_node_costs_no_frame(server: ServerBinary) {
     let _turn = lab::turn().await;
     let kind = server.kind.to_string();
     let builder = Lab::builder().cameras(CameraKind::DEMO).settings(Settings::demo()).server(server);
-    let mut lab = builder.start().await.expect("a fleet");
+    let mut lab = builder.start().await.expect("the fleet starts");
     let each = PerCamera { workers: 1, controls: 1, viewers: 0 };
     let audience = Audience::gather(&lab, each).await.expect("readers");
     audience.wait_for_more(AT_REST, WITHIN).await.expect("frames");
 
     let (busiest, legs) = lab.legs().await.expect("legs").swap_remove(0);
     assert!(legs > 0, "no worker reads anywhere");
-    // On a quiet machine readers are back before the next frame, and have missed nothing. So they hear of it late.
+    // On an idle machine, readers reconnect before the next frame and miss nothing. Suspend HAProxy so that they notice
+    // the crash late.
     lab.balancer.process.signal(libc::SIGSTOP);
-    let node = lab.node_mut(&busiest).expect("there");
+    let node = lab.node_mut(&busiest).expect("it exists");
     node.server.process.kill();
     node.agent.process.kill();
     tokio::time::sleep(HEARD_AFTER).await;
     lab.balancer.process.signal(libc::SIGCONT);
     audience.wait_for_more(AT_REST, WITHIN).await.expect("frames");
-    let results = audience.finish().await.expect("comparable");
+    let results = audience.finish().await.expect("the frames can be compared");
 
     for worker in &results.workers {
         assert!(worker.frames.is_perfect(), "{worker:#?}");
     }
     let replayed: u64 = results.workers.iter().filter_map(|worker| worker.counters).map(|c| c.replayed).sum();
     let longest = results.workers.iter().map(|worker| worker.frames.longest_pause_ms).max().unwrap_or_default();
-    assert!(replayed > 0, "the crash met no worker: {:#?}", results.workers);
+    assert!(replayed > 0, "the crash affected no worker: {:#?}", results.workers);
     assert!(
         results.missed_by_control() > 0,
         "the control lost nothing, so this proves nothing: {:#?}",
@@ -65,8 +66,8 @@ pub async fn a_killed_distribution_node_costs_no_frame(server: ServerBinary) {
     ));
 }
 
-/// How far two nodes of one machine may be apart in a stream, when every other process of it wants the same two cores: one
-/// may get none for a moment. The benches hold the figure itself on a quiet machine.
+/// The skew allowed between two nodes when all processes compete for two cores. The benchmarks check the real value on
+/// an idle machine.
 const SKEW_MS: u64 = 1_700;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -97,18 +98,18 @@ async fn two_legs_cost_no_pause(server: ServerBinary) -> Result<()> {
             Ok(())
         })
         .await?;
-        // A leg that has just been opened waits for a keyframe, and can stand in for nobody.
+        // A newly opened leg must wait for a keyframe before it can replace the other.
         let both = || worker.counters().duplicates_dropped;
         let wanted = both() + AT_REST as u64;
-        wait_for("the same from both legs", WITHIN, async || if both() >= wanted { Ok(()) } else { Err("few") })
+        wait_for("both legs to deliver the same frames", WITHIN, async || if both() >= wanted { Ok(()) } else { Err("few") })
             .await?;
-        // Once the first leg's node, once the second's.
+        // Kill the first leg's node in the first round, and the second leg's node in the second.
         let (node, _) = legs.swap_remove(killed.len());
         let server = &mut lab.node_mut(&node)?.server;
         server.process.kill();
         killed.push(node);
         if killed.len() == 1 {
-            // It comes back, for the second to be killed.
+            // Restart the server, so that a second node is available when the next one is killed.
             server.process.restart()?;
             server.wait_ready().await?;
             killed[0] = "none".parse()?;
@@ -120,7 +121,7 @@ async fn two_legs_cost_no_pause(server: ServerBinary) -> Result<()> {
     let truth = truth.stop_when_level([&recording.arrivals]).await;
     let found = compare::compare(&truth.arrivals, &recording.arrivals, recording.ended)?;
     ensure!(found.is_perfect() && recording.discontinuities.is_empty(), "{found:#?} {:?}", recording.discontinuities);
-    ensure!(recording.counters.replayed == 0, "the second leg had it all: {:?}", recording.counters);
+    ensure!(recording.counters.replayed == 0, "the second leg must have had every frame: {:?}", recording.counters);
     let bound = found.camera_pause_ms + 2 * found.frame_interval_ms + 50 + SKEW_MS;
     ensure!(found.longest_delay_ms <= bound, "a frame came more than {bound} ms late: {found:#?}");
     notes::ran(&format!(

@@ -1,5 +1,5 @@
-//! Crashes, and workers that start again, on a whole fleet: what a recording holds is not lost, and what none holds is
-//! named.
+//! Tests node crashes and worker restarts on a whole fleet. Frames that were recorded must not be lost, and frames that
+//! no node recorded must be reported as a gap.
 
 pub mod crashes;
 mod odd_recordings;
@@ -16,7 +16,7 @@ use mtxfleet_tests::server_binary::{self, ServerBinary};
 
 pub const WITHIN: Duration = Duration::from_secs(60);
 
-/// The real server; a loud skip without it.
+/// Returns the real MediaMTX, or reports a skip if it is unavailable.
 pub async fn real(what: &str) -> Option<ServerBinary> {
     let found = tokio::task::spawn_blocking(server_binary::find_real).await.expect("no panic");
     match found.expect("MEDIAMTX_BIN works, when it is set") {
@@ -32,17 +32,17 @@ pub fn stand_in() -> ServerBinary {
     server_binary::find_stand_in().expect("built")
 }
 
-/// The real server, else the stand-in.
+/// Returns the real MediaMTX if it is available, and otherwise the mock server.
 pub async fn either() -> ServerBinary {
-    tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("one of them")
+    tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("it is available")
 }
 
-/// Waits until a worker has so many frames more.
+/// Waits until the worker has received `count` more frames.
 pub async fn more(worker: &WorkerProcess, count: usize) -> Result<()> {
     let wanted = worker.frames()? + count;
     wait_for(format!("{count} more frames"), WITHIN, async || -> Result<()> {
         let have = worker.frames()?;
-        ensure!(have >= wanted, "{have} of {wanted}; its log ends:\n{}", worker.process.log_tail());
+        ensure!(have >= wanted, "{have} of {wanted}; last lines of its log:\n{}", worker.process.log_tail());
         Ok(())
     })
     .await

@@ -1,5 +1,5 @@
-//! Recordings of another clock, and recordings that trickle, read from segment files and by time: content says where they
-//! belong, and a gap is a gap.
+//! Tests recovery from recordings with a skewed clock or a slow download, fetched as segment files or by time range.
+//! Recorded frames must be aligned by content, and a gap that cannot be filled must be reported.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use mtxfleet_wire::Bitrate;
 
 use super::{WITHIN, real, stand_in};
 
-/// Frames that every worker gets before and after the crash.
+/// Frames that every worker must receive before and after the crash.
 const AT_REST: usize = 75;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clocks_and_slowness_of_recordings_cost_no_frame_within_bounds_and_are_told_beyond_on_mediamtx() {
-    if let Some(server) = real("recordings of another clock, and slow ones").await {
+    if let Some(server) = real("recordings with a skewed clock or a slow download").await {
         odd_recordings(server).await.unwrap_or_else(|error| panic!("{error:#}"));
     }
 }
@@ -42,7 +42,7 @@ async fn odd_recordings(server: ServerBinary) -> Result<()> {
     let bitrate = wait_for("the camera's bitrate", WITHIN, async || -> Result<Bitrate> {
         let streams = agent.api.streams().await?;
         let known = streams.iter().find_map(|view| view.stream.bitrate.filter(|_| view.stream.owned));
-        // Of a second in which the camera stood still, it would be too little.
+        // Ignore a low sample from a second in which the camera stalled.
         known.filter(|bitrate| bitrate.0 > 200_000).context("not known yet")
     })
     .await?;
@@ -65,14 +65,14 @@ async fn odd_recordings(server: ServerBinary) -> Result<()> {
     let (mut proxies, mut workers) = (Vec::new(), Vec::new());
     for (number, (what, oddness, filled)) in odd.into_iter().enumerate() {
         let proxy = OddRecordings::start(agent.url(), lab.token.clone(), oddness).await?;
-        // Who shall give up does so soon; the others have time.
+        // Workers that are expected to give up get a short timeout.
         let recording_timeout = if filled { WITHIN } else { Duration::from_secs(5) };
         let id = format!("w{number}");
         let worker = lab.worker_with_agent(&id, "cam1", proxy.url(), recording_timeout).await.context(what)?;
         proxies.push(proxy);
         workers.push((what, filled, worker));
     }
-    // The recording has to hold more than what clocks are apart.
+    // The recording must be longer than the clock skew.
     let more = async |wanted: usize| {
         wait_for("frames", WITHIN, async || -> Result<()> {
             let few = workers.iter().find(|(_, _, worker)| worker.frames() < wanted);
@@ -81,13 +81,14 @@ async fn odd_recordings(server: ServerBinary) -> Result<()> {
         .await
     };
     more(12 * 25).await?;
-    // A load balancer spreads them over both: every node that has one is killed, and what nobody reads at goes on.
+    // The load balancer spreads the workers over several nodes, so kill every node that has one. The other nodes keep
+    // running.
     let killed: Vec<_> = lab.legs_of("cam1").await?.into_iter().map(|(node, _)| node).collect();
     let before: Vec<_> = workers.iter().map(|(_, _, worker)| worker.status().leg).collect();
     for node in &killed {
         lab.node_mut(node)?.server.process.kill();
     }
-    // Each once: the balancer may have a node left that takes them at once.
+    // Record that each worker lost its leg at some point, because it may reconnect to a remaining node immediately.
     let mut without = vec![false; workers.len()];
     wait_for("all legs to have been gone", WITHIN, async || -> Result<()> {
         for ((gone, before), (_, _, worker)) in without.iter_mut().zip(&before).zip(&workers) {
@@ -105,10 +106,10 @@ async fn odd_recordings(server: ServerBinary) -> Result<()> {
     }
     let seen = workers.iter().map(|(_, _, worker)| worker.frames()).max().unwrap_or_default();
     more(seen + AT_REST).await?;
-    wait_for("all to be level", WITHIN, async || -> Result<()> {
+    wait_for("all workers to catch up", WITHIN, async || -> Result<()> {
         let replay = |what, worker: &Worker| worker.status().replay.map(|replay| (what, replay));
         let behind: Vec<_> = workers.iter().filter_map(|(what, _, worker)| replay(*what, worker)).collect();
-        ensure!(behind.is_empty(), "recordings are read yet: {behind:?}");
+        ensure!(behind.is_empty(), "still replaying recordings: {behind:?}");
         Ok(())
     })
     .await?;

@@ -1,4 +1,4 @@
-//! Ingestion nodes that change, crash and come back: a camera is recorded in pieces, by whoever had it.
+//! Tests ingestion nodes that drain, crash and return, so that a camera's recording is split across several nodes.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -18,23 +18,24 @@ use mtxfleet_wire::{DrainOutcome, NodeId, Phase, RecordedSpan, RecordingsView, R
 
 use super::{WITHIN, either, more, real, stand_in};
 
-/// Ticks between two frames of a camera.
+/// The RTP ticks between two frames.
 const INTERVAL: i64 = 3600;
 
-/// Between two takes, what lies in a gap is known by the clocks of a busy machine: so many frames, about. It may have
-/// stood still for a moment.
+/// The tolerance, in frames, for the reported size of a gap between two camera sessions. That size is estimated from
+/// wall clocks, and a busy machine may stall.
 const BY_CLOCK: i64 = 30;
 
-/// What a node of the lab records too late for its own crash: a part of 200 ms, and the frame that ends it.
+/// The frames that a crash loses because they are not on disk yet: a 200 ms part and the frame that completes it, with
+/// some margin.
 const NOT_WRITTEN: usize = 15;
 
-/// How long a worker is away while its camera's node goes on, in frames.
+/// The unit, in frames, for how long the worker is down while its camera's node keeps recording.
 const AWAY: usize = 50;
 
-/// Dead after some 5 s, then pulled by another node; a busy machine takes longer for each.
+/// A node is declared dead after about 5 s, and another then pulls its camera. A busy machine is slower.
 const TAKEN_WITHIN: Duration = Duration::from_secs(60);
 
-/// A frame that a node recorded reached the camera's own reader so much later at most.
+/// The maximum delay between a node recording a frame and the reference reader receiving it.
 const LATE: Duration = Duration::from_millis(1500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,7 +56,7 @@ async fn of_a_killed_ingestion_node_a_worker_lacks_what_nobody_recorded_and_is_t
     owners_are_killed(stand_in()).await.expect("it runs");
 }
 
-/// The inventory places the camera, so another node pulls it by itself once its owner is dead.
+/// The camera is in the inventory, so another node pulls it automatically when its owner dies.
 async fn owners_are_killed(server: ServerBinary) -> Result<()> {
     let _turn = lab::turn().await;
     let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"\nlet_go_after = \"1s\"".to_owned();
@@ -75,7 +76,7 @@ async fn owners_are_killed(server: ServerBinary) -> Result<()> {
     let mut worker = WorkerProcess::start(&lab, "anpr-1", "cam1", None, true)?;
     more(&worker, AWAY).await?;
 
-    // Nobody records the camera from this crash on until the other node pulls it.
+    // No node records the camera from this crash until the next node pulls it.
     let mut crashes = vec![kill(&mut lab, &first)?];
     let second = wait_placed(&lab, &[&first]).await?;
     let mut spans = vec![recorded_since(&lab, &second, crashes[0]).await?];
@@ -84,7 +85,8 @@ async fn owners_are_killed(server: ServerBinary) -> Result<()> {
     wait_for("the plain reader to be back", WITHIN, async || if plain.receives() { Ok(()) } else { Err("not yet") })
         .await?;
 
-    // The same while the worker is away, and the dead node is back when it asks for the second time or the third.
+    // Repeat the crash while the worker is down. The dead node returns in time for the worker's second or third
+    // request.
     worker.process.kill();
     tokio::time::sleep(Duration::from_millis(80 * AWAY as u64)).await;
     crashes.push(kill(&mut lab, &second)?);
@@ -94,8 +96,8 @@ async fn owners_are_killed(server: ServerBinary) -> Result<()> {
     worker.process.restart()?;
     restart(&mut lab, &second).await?;
     wait_for("frames", WITHIN, async || -> Result<()> {
-        // More than the dead node recorded while the worker was away.
-        ensure!(worker.frames()? >= seen + 4 * AWAY, "few; its log ends:\n{}", worker.process.log_tail());
+        // This is more than the dead node recorded while the worker was down.
+        ensure!(worker.frames()? >= seen + 4 * AWAY, "too few; last lines of its log:\n{}", worker.process.log_tail());
         Ok(())
     })
     .await?;
@@ -106,19 +108,20 @@ async fn owners_are_killed(server: ServerBinary) -> Result<()> {
 
     let holes = holes(&truth.arrivals, &lives.frames)?;
     let lost: Vec<usize> = holes.iter().map(|hole| hole.frames).collect();
-    ensure!(holes.len() == 2, "lost {lost:?}, told {:?}", lives.gaps);
+    ensure!(holes.len() == 2, "lost {lost:?}, reported {:?}", lives.gaps);
     ensure!(lives.gaps.len() == 2 && after_crash.gaps.len() == 1, "{:?}", lives.gaps);
     for (((hole, gap), crash), span) in holes.iter().zip(&lives.gaps).zip(crashes).zip(spans) {
         hole.check(told(gap)?, crash, span)?;
     }
-    // Of the time away before the second crash, all that was on the disk.
+    // The worker must recover everything that reached the disk between its stop and the second crash.
     let fetched = lives.recorded - after_crash.recorded;
     ensure!(fetched >= AWAY - NOT_WRITTEN, "{fetched} frames came from recordings after the second crash");
-    // Cut with its source each time, and not told of anything.
+    // The plain reader is disconnected at each crash, without any report of lost frames.
     ensure!(plain.ends.len() >= 2, "{:?}", plain.ends);
     notes::ran(&format!(
-        "an ingestion node killed twice, on {}: another had its camera {:?} ms later; {lost:?} frames lost and told as {:?}, \
-         {} from recordings, also of the dead node; a plain reader was cut off {} times and came back",
+        "an ingestion node killed twice, on {}: another node had its camera {:?} ms later; {lost:?} frames \
+         lost and reported as {:?}; {} frames recovered from recordings, including the dead node's; a plain \
+         reader was disconnected {} times",
         lab.server.kind,
         holes.iter().map(|hole| (hole.before - hole.after).as_millis()).collect::<Vec<_>>(),
         lives.gaps.iter().map(told).collect::<Result<Vec<_>>>()?,
@@ -140,7 +143,7 @@ async fn a_recording_with_a_hole_and_a_segment_cut_off_gives_all_else_on_the_sta
     a_recording_has_a_hole(stand_in()).await.expect("it runs");
 }
 
-/// MediaMTX is killed in the middle of a segment while the worker is away, and its camera is back when that is.
+/// Kills MediaMTX in the middle of a segment while the worker is down, and restores the camera after MediaMTX restarts.
 async fn a_recording_has_a_hole(server: ServerBinary) -> Result<()> {
     let _turn = lab::turn().await;
     let mut lab = Lab::builder().ingestion(1).distribution(1).pulled([CameraKind::H264]).server(server).start().await?;
@@ -169,19 +172,20 @@ async fn a_recording_has_a_hole(server: ServerBinary) -> Result<()> {
 
     let holes = holes(&truth.arrivals, &lives.frames)?;
     let told: Vec<i64> = lives.gaps.iter().map(told).collect::<Result<_>>()?;
-    ensure!(holes.len() == 1 && told.len() == 1, "{} holes, told {told:?}", holes.len());
+    ensure!(holes.len() == 1 && told.len() == 1, "{} holes, reported {told:?}", holes.len());
     holes[0].check(told[0], crash, span)?;
     ensure!(lives.recorded >= AWAY - NOT_WRITTEN, "{} frames came from the recording", lives.recorded);
     notes::ran(&format!(
-        "a recording with a hole, on {}: {} frames lost, told as {told:?}; {} on both sides of it read",
+        "a recording with a hole, on {}: {} frames lost, reported as {told:?}; {} frames recovered on both \
+         sides of it",
         lab.server.kind, holes[0].frames, lives.recorded
     ));
     Ok(())
 }
 
-/// The old owner's drain waits for the worker, which gets its frames from both.
+/// The old owner's drain must wait for the worker, which recovers its frames from both owners' recordings.
 async fn the_owner_changes_while_the_worker_is_away() -> Result<()> {
-    // Longer than anything here takes: it has to end by itself, when the worker is back.
+    // The grace period is longer than the test, so the drain can end only because the worker has caught up.
     let settings = Settings { drain: "recording_grace = \"5m\"\n".to_owned(), ..Settings::default() };
     let builder = Lab::builder().ingestion(2).distribution(2).pulled([CameraKind::H264]).settings(settings);
     let lab = builder.server(either().await).start().await?;
@@ -197,7 +201,7 @@ async fn the_owner_changes_while_the_worker_is_away() -> Result<()> {
     let agent = &lab.node(&first)?.agent;
     let view = drain::order(agent, "test").await?;
     lab.pull(&second, "cam1").await?;
-    ensure!(drain::wait_phase(agent, &view.drain, Phase::Cleanup, PATIENCE).await?, "it waited for nobody");
+    ensure!(drain::wait_phase(agent, &view.drain, Phase::Cleanup, PATIENCE).await?, "the drain did not wait for the worker");
     wait_for("the drain to wait for the worker", PATIENCE, async || -> Result<()> {
         let view = agent.drain_view().await?.context("no drain")?;
         ensure!(view.record.is_none(), "it has ended: {:?}", view.record);
@@ -212,12 +216,12 @@ async fn the_owner_changes_while_the_worker_is_away() -> Result<()> {
     worker.process.kill();
     let lives = worker.lives()?;
     let truth = truth.stop_when_level([&lives.frames]).await;
-    ensure!(holes(&truth.arrivals, &lives.frames)?.is_empty() && lives.gaps.is_empty(), "told {:?}", lives.gaps);
+    ensure!(holes(&truth.arrivals, &lives.frames)?.is_empty() && lives.gaps.is_empty(), "reported gaps: {:?}", lives.gaps);
     ensure!(lives.recorded > 0, "nothing came from a recording");
     Ok(())
 }
 
-/// Waits until the camera is where it is placed among the nodes that live, as each of these sees it.
+/// Waits until every live node sees the camera streaming from its assigned node, and returns that node.
 async fn wait_placed(lab: &Lab, dead: &[&NodeId]) -> Result<NodeId> {
     let lives = |node: &&Node| !dead.contains(&&node.id);
     let ids: BTreeSet<NodeId> = lab.of_role(Role::Ingestion).filter(lives).map(|node| node.id.clone()).collect();
@@ -238,7 +242,7 @@ async fn wait_placed(lab: &Lab, dead: &[&NodeId]) -> Result<NodeId> {
     Ok(home)
 }
 
-/// When the recording begins that this node makes of the camera since a crash.
+/// Returns the start time of this node's first recording of the camera after `crash`.
 async fn recorded_since(lab: &Lab, node: &NodeId, crash: Instant) -> Result<Instant> {
     let mut from = None;
     wait_for(format!("a recording at {node}"), WITHIN, async || -> Result<()> {
@@ -254,10 +258,10 @@ async fn recorded_since(lab: &Lab, node: &NodeId, crash: Instant) -> Result<Inst
         Ok(())
     })
     .await?;
-    from.context("found")
+    from.context("it was not found")
 }
 
-/// When.
+/// Kills a node's server and agent, and returns the time of the kill.
 fn kill(lab: &mut Lab, node: &NodeId) -> Result<Instant> {
     let node = lab.node_mut(node)?;
     node.server.process.kill();
@@ -272,20 +276,21 @@ async fn restart(lab: &mut Lab, id: &NodeId) -> Result<()> {
     node.restart_agent().await
 }
 
-/// Frames in a row of the camera that a worker lacks.
+/// A run of consecutive frames that the worker did not receive.
 struct Hole {
     frames: usize,
-    /// When the camera's own reader had the frame before, and the frame behind.
+    /// When the reference reader received the last frame before the hole and the first frame after it.
     after: Instant,
     before: Instant,
 }
 
 impl Hole {
-    /// It is told with its extent, begins where the dead server's recording ends, and ends where the next one begins.
+    /// Checks that the hole was reported with about the right size, and extends only from the end of the dead server's
+    /// recording to the start of the next.
     fn check(&self, told: i64, crash: Instant, span: Instant) -> Result<()> {
         ensure!(
             (told - self.frames as i64).abs() <= BY_CLOCK + self.frames as i64 / 4,
-            "{} frames are lost, told are {told}",
+            "{} frames were lost, but {told} were reported",
             self.frames
         );
         let unwritten = Duration::from_millis(40 * NOT_WRITTEN as u64);
@@ -295,7 +300,8 @@ impl Hole {
     }
 }
 
-/// All of them between the first frame and the last that the worker has; also that it has the others in order, and once.
+/// Returns the holes between the worker's first and last frame. Also checks that it received all other frames once and
+/// in order.
 fn holes(truth: &[Arrival], frames: &[Arrival]) -> Result<Vec<Hole>> {
     let has: HashSet<u64> = frames.iter().map(|frame| frame.hash).collect();
     let is_there = |frame: &Arrival| has.contains(&frame.hash);
@@ -316,7 +322,7 @@ fn holes(truth: &[Arrival], frames: &[Arrival]) -> Result<Vec<Hole>> {
     Ok(holes)
 }
 
-/// Frames that a gap is as long as.
+/// Returns the length of a reported gap in frames.
 fn told(gap: &Gap) -> Result<i64> {
     let after = gap.after.context("a gap with no frame before it")?;
     Ok((gap.before - after + INTERVAL / 2) / INTERVAL - 1)

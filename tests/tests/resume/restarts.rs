@@ -1,4 +1,5 @@
-//! Workers that are killed and started again, that another copy takes over from, and whose Redis is away.
+//! Tests that a worker resumes from its checkpoint after it is killed, when a second copy takes over, and while Redis
+//! is down.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use super::{WITHIN, more, real, stand_in};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_is_killed_and_started_again_has_every_frame_on_mediamtx() {
-    if let Some(server) = real("a worker killed and started again").await {
+    if let Some(server) = real("a worker that is killed and restarted").await {
         a_worker_has_every_frame(server).await.expect("it runs");
     }
 }
@@ -25,10 +26,12 @@ async fn a_worker_that_is_killed_and_started_again_has_every_frame_on_the_stand_
     a_worker_has_every_frame(stand_in()).await.expect("it runs");
 }
 
-/// After so many frames more it is killed, and started again after so many milliseconds.
+/// For each run of the worker: the number of frames after which it is killed, and the milliseconds until it is
+/// restarted.
 const LIVES: [(usize, u64); 4] = [(60, 0), (37, 1500), (8, 300), (90, 4000)];
 
-/// Frames that both copies may have handed over until the first one was told: it writes every 5 frames.
+/// The most frames that both copies may deliver before the first one learns that it was replaced. It learns this when
+/// it writes a checkpoint, which it does every 5 frames.
 const OVERLAP: u64 = 75;
 
 async fn a_worker_has_every_frame(server: ServerBinary) -> Result<()> {
@@ -37,7 +40,7 @@ async fn a_worker_has_every_frame(server: ServerBinary) -> Result<()> {
     let mut lab = Lab::builder().cameras([CameraKind::H264WithBFrames]).server(server).start().await?;
     let truth = lab.record_camera("cam1").await?;
     wait_for("the camera's frames", WITHIN, async || if truth.receives() { Ok(()) } else { Err("none") }).await?;
-    // Each is asked for what was sent until its own last frame: what came after the kills is nobody's.
+    // Each worker is only compared up to its own last frame, because no worker was running after the final kills.
     let started = Instant::now();
     let mut worker = WorkerProcess::start(&lab, "anpr-1", "cam1", None, true)?;
     for (frames, pause) in LIVES {
@@ -57,12 +60,13 @@ async fn a_worker_has_every_frame(server: ServerBinary) -> Result<()> {
     ensure!((found.lost, found.duplicated, found.out_of_order, found.foreign) == (0, 0, 0, 0), "{found:#?} {lives:?}");
     let resumed = lives.starts.iter().filter(|start| start.starts_with("resumed ")).count();
     ensure!(resumed == LIVES.len() && lives.starts[0] == "live", "{:?}", lives.starts);
-    ensure!(lives.recorded > 0, "nothing came from the recording, so this proves nothing");
-    // How much of it is seen depends on when the first frame comes: it is caught up with in some 100 ms.
-    ensure!(lives.most_backlog > 0.0, "4 s away, and never told to be behind");
-    // At the camera's own pace, 1.0, it would never be level. The figure has the way to the recording in it.
-    let rate = lives.best_rate.context("it never caught up")?;
-    ensure!(rate > 1.0, "no faster than real time: {rate}");
+    ensure!(lives.recorded > 0, "no frame came from the recording, so the test proves nothing");
+    // The reported backlog depends on when the first frame arrives, because the worker catches up in about 100 ms.
+    ensure!(lives.most_backlog > 0.0, "the worker reported no backlog after being down for 4 s");
+    // At a rate of 1.0 (real time) the worker would never catch up. The rate includes the time needed to open the
+    // recording.
+    let rate = lives.best_rate.context("the worker never caught up")?;
+    ensure!(rate > 1.0, "the worker caught up no faster than real time: {rate}");
 
     let found = compare::compare(&truth, &both.frames, started)?;
     ensure!((found.lost, found.foreign) == (0, 0) && found.duplicated <= OVERLAP, "{found:#?}");
@@ -73,8 +77,9 @@ async fn a_worker_has_every_frame(server: ServerBinary) -> Result<()> {
     ensure!((found.lost, found.duplicated, found.out_of_order, found.foreign) == (0, 0, 0, 0), "{found:#?} {alone:?}");
     ensure!(alone.starts[0].starts_with("unknown ") && alone.starts[1].starts_with("resumed "), "{:?}", alone.starts);
     notes::ran(&format!(
-        "a worker killed {} times, on {kind}: {} frames, each there; {} from recordings, {} again after the last \
-         checkpoint, marked; at most {:.1} s behind, caught up at {rate:.1} times real time",
+        "a worker killed {} times, on {kind}: {} frames, none lost; {} from recordings, {} repeated since \
+         the last checkpoint and marked as such; at most {:.1} s behind, caught up at {rate:.1} times real \
+         time",
         LIVES.len(),
         lives.frames.len(),
         lives.recorded,
@@ -84,18 +89,19 @@ async fn a_worker_has_every_frame(server: ServerBinary) -> Result<()> {
     Ok(())
 }
 
-/// A second copy starts while the first one runs, goes on after what that has finished with, and the first one ends.
+/// Starts a second copy of a running worker. The copy must resume after the first one's checkpoint, and the first one
+/// must exit.
 async fn a_copy_takes_over(lab: &Lab, first: &mut WorkerProcess) -> Result<WorkerProcess> {
     let mut copy = WorkerProcess::start_copy(lab, "anpr-1", "anpr-1-again", "cam1", None, true)?;
-    wait_for("the first copy to end", WITHIN, async || {
-        first.process.ended().map(drop).with_context(|| format!("it runs; its log:\n{}", first.process.log_tail()))
+    wait_for("the first copy to exit", WITHIN, async || {
+        first.process.ended().map(drop).with_context(|| format!("it is still running; its log:\n{}", first.process.log_tail()))
     })
     .await?;
     let done = checkpoint(lab, "anpr-1").await?.context("no checkpoint")?;
     more(&copy, 60).await?;
-    wait_for("the copy to write", WITHIN, async || -> Result<()> {
+    wait_for("the second copy to write a checkpoint", WITHIN, async || -> Result<()> {
         let now = checkpoint(lab, "anpr-1").await?.context("no checkpoint")?;
-        ensure!(now > done, "{now} frames, as before");
+        ensure!(now > done, "the checkpoint is still at {now} frames");
         Ok(())
     })
     .await?;
@@ -105,8 +111,8 @@ async fn a_copy_takes_over(lab: &Lab, first: &mut WorkerProcess) -> Result<Worke
     Ok(copy)
 }
 
-/// Redis is away before the worker starts, and when it starts again: the journal has its checkpoint, and Redis once it is
-/// back.
+/// Starts and restarts a worker while Redis is down. The worker must resume from its journal, and write its checkpoint
+/// to Redis once Redis is back.
 async fn without_redis(lab: &mut Lab) -> Result<WorkerProcess> {
     let journal = lab.folder().join("journal");
     lab.redis.as_mut().context("no Redis")?.process.kill();
@@ -126,7 +132,7 @@ async fn without_redis(lab: &mut Lab) -> Result<WorkerProcess> {
     Ok(worker)
 }
 
-/// Frames that a worker has finished with, as Redis has it.
+/// Returns the number of processed frames in the worker's checkpoint in Redis.
 async fn checkpoint(lab: &Lab, worker: &str) -> Result<Option<u64>> {
     let mut redis = lab.redis.as_ref().context("no Redis")?.connect().await?;
     let key = format!("mtxfleet:{{{}}}:checkpoint:{worker}/cam1", lab::CLUSTER);

@@ -1,4 +1,5 @@
-//! The status page while it is open: what it costs its agent, how soon it shows a change, and what it leaves as it is.
+//! Tests the status page while it stays open: its CPU cost for the agent, how quickly it shows a change, and that
+//! updates keep the user's focus and selection.
 
 use std::time::{Duration, Instant};
 
@@ -14,21 +15,23 @@ use serde_json::json;
 
 use super::{DESKTOP, browser, settings};
 
-/// Between an answer and the next question, in `page.js`.
+/// The delay between a response and the next request, as in `page.js`.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Pages that are open at once, for so long, and what of a core they may cost an agent that was built without optimisation.
+/// The number of pages that are open at once.
 const PAGES: usize = 100;
+/// How long the pages stay open.
 const OPEN_FOR: Duration = Duration::from_secs(10);
+/// The share of a core that the open pages may cost an unoptimised agent.
 const CORE_AT_MOST: f64 = 0.2;
-/// From an order until a page has what came of it.
+/// The longest time from a command until the page shows its effect.
 const SHOWN_WITHIN: Duration = Duration::from_secs(1);
-/// Changes that are looked for, each at another moment of the page's turn.
+/// The number of changes that are timed. Each is made at a different point in the page's polling cycle.
 const CHANGES: u32 = 8;
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
-/// The whole page of a large fleet: while it is drawn, nothing that one types appears.
+/// The longest time that rendering a large fleet may take. Typed input does not appear while the page renders.
 const DRAWN_WITHIN: Duration = Duration::from_millis(500);
 
-/// Somebody has typed into a field, and selected a node's name.
+/// JavaScript that types into a field and selects a node's name, as a user would.
 const AT_WORK: &str = "
     const field = document.querySelector('#streams input');
     field.focus();
@@ -37,14 +40,15 @@ const AT_WORK: &str = "
     const names = [...document.querySelectorAll('#distribution .nodes .name')];
     getSelection().selectAllChildren(names.find((name) => name.textContent === 'dist-1'));
 ";
-/// What is left of that, and the order of the nodes.
+/// JavaScript that returns the focused field's text, the selection and the order of the nodes.
 const LOOK: &str = "return {
     focus: document.activeElement.value,
     selected: getSelection().toString(),
     nodes: [...document.querySelectorAll('#distribution .nodes .name')].map((name) => name.textContent),
 };";
 
-/// Makes 100 nodes and 2,000 streams of what this fleet has, and then gives all of them new figures: the longer time to draw that.
+/// JavaScript that clones this fleet's data into 100 nodes and 2,000 streams, renders them twice with different
+/// metrics, and returns the longer time in milliseconds.
 const LARGE: &str = "
     const like = (kind) => lines.get([...lines.keys()].find((key) => key.startsWith(kind)));
     const [node, stream] = ['node/dist-', 'stream/'].map(like);
@@ -65,7 +69,7 @@ async fn fleet() -> Result<Lab> {
     Lab::builder().distribution(3).cameras([CameraKind::H264]).settings(settings()).start().await
 }
 
-/// Asks as the page does, for as long as it stays open.
+/// Polls the agent as an open page does, for `OPEN_FOR`.
 async fn keep_open(url: &str) -> Result<()> {
     let (begun, mut since) = (Instant::now(), String::new());
     while begun.elapsed() < OPEN_FOR {
@@ -77,7 +81,7 @@ async fn keep_open(url: &str) -> Result<()> {
     Ok(())
 }
 
-/// What of a core an agent takes while so many pages are open.
+/// Returns the share of a core that the agent uses while `pages` pages are open.
 async fn cost(agent: &Agent, pages: usize) -> Result<f64> {
     let (before, begun) = (cpu_seconds(agent.process.pid())?, Instant::now());
     let looking = futures::future::try_join_all((0..pages).map(|_| keep_open(&agent.api.url)));
@@ -89,12 +93,12 @@ async fn cost(agent: &Agent, pages: usize) -> Result<f64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_agent_hardly_notices_a_hundred_open_pages() {
     let _turn = lab::turn().await;
-    let lab = fleet().await.expect("a fleet");
+    let lab = fleet().await.expect("the fleet starts");
     let agent = &lab.nodes[0].agent;
     let alone = cost(agent, 0).await.expect("it runs");
     let watched = cost(agent, PAGES).await.expect("it answers");
     assert!(watched - alone < CORE_AT_MOST, "{alone:.3} of a core, and {watched:.3} with {PAGES} pages open");
-    notes::ran(&format!("{PAGES} open status pages: the agent takes {watched:.3} of a core, {alone:.3} without them"));
+    notes::ran(&format!("{PAGES} open status pages: the agent uses {watched:.3} of a core, and {alone:.3} without them"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -103,7 +107,7 @@ async fn the_page_shows_a_change_within_a_second_and_leaves_focus_and_selection(
         return notes::skipped("changes on the status page", &missing);
     }
     let _turn = lab::turn_alone().await;
-    let lab = fleet().await.expect("a fleet");
+    let lab = fleet().await.expect("the fleet starts");
     let agent = &lab.nodes[0].agent;
     let browser = browser(&lab, &agent.api, DESKTOP).await.expect("it opens");
     browser.run(AT_WORK).await.expect("done");
@@ -114,7 +118,7 @@ async fn the_page_shows_a_change_within_a_second_and_leaves_focus_and_selection(
         tokio::time::sleep(PAUSE * change / CHANGES).await;
         let ordered = Instant::now();
         agent.protect(protects).await.expect("done");
-        wait_for("the node to be shown as protected, or no longer", PATIENCE, async || {
+        wait_for("the page to show the node's new protection state", PATIENCE, async || {
             let shown = browser.run("return document.querySelector('#ingestion .nodes').innerText;").await?;
             ensure!(shown.as_str().is_some_and(|text| text.contains("protected") == protects), "{shown}");
             Ok(())
@@ -123,10 +127,10 @@ async fn the_page_shows_a_change_within_a_second_and_leaves_focus_and_selection(
         .expect("shown");
         longest = longest.max(ordered.elapsed());
     }
-    assert!(longest < SHOWN_WITHIN, "a change is shown after {longest:?}");
+    assert!(longest < SHOWN_WITHIN, "a change took {longest:?} to appear");
     notes::ran(&format!("the status page shows {CHANGES} changes, the slowest after {:.2} s", longest.as_secs_f64()));
 
-    // The node whose name is selected goes from the first row to the last.
+    // Draining moves the node whose name is selected from the first row to the last.
     drain::run(&lab.nodes[1].agent, "test", DRAIN_WITHIN, |_| {}).await.expect("drained");
     wait_for("the drained node to be the last", PATIENCE, async || {
         let seen = browser.run(LOOK).await?;
@@ -135,9 +139,9 @@ async fn the_page_shows_a_change_within_a_second_and_leaves_focus_and_selection(
         Ok(())
     })
     .await
-    .expect("as it was");
+    .expect("focus and selection are unchanged");
 
     let drawn = browser.run(LARGE).await.expect("drawn").as_f64().expect("milliseconds");
-    assert!(drawn < DRAWN_WITHIN.as_secs_f64() * 1e3, "it takes {drawn:.0} ms to draw a large fleet");
-    notes::ran(&format!("the status page draws 100 nodes and 2,000 streams in {drawn:.0} ms"));
+    assert!(drawn < DRAWN_WITHIN.as_secs_f64() * 1e3, "rendering a large fleet took {drawn:.0} ms");
+    notes::ran(&format!("the status page renders 100 nodes and 2,000 streams in {drawn:.0} ms"));
 }

@@ -1,6 +1,6 @@
-"""Number plates of ten cameras in a database, each exactly once: through drains, crashes, and restarts of this program.
+"""Stores the number plates seen by ten cameras exactly once, despite drains, crashes and restarts of this program.
 
-MTXFLEET_URL, MTXFLEET_CLUSTER, MTXFLEET_AGENTS and MTXFLEET_WORKER_TOKEN say where the fleet is.
+Set MTXFLEET_URL, MTXFLEET_CLUSTER, MTXFLEET_AGENTS and MTXFLEET_WORKER_TOKEN to connect to the fleet.
 """
 
 import hashlib
@@ -11,14 +11,14 @@ import mtxfleet
 
 
 def plates(image: Any) -> list[str]:
-    """Put your recogniser here. This stand-in reads another plate in each picture."""
+    """Put your recogniser here. This placeholder returns a different plate for each picture."""
     return [hashlib.sha256(image[::8, ::8].tobytes()).hexdigest()[:8].upper()]
 
 
 database = sqlite3.connect("plates.db")
 database.execute("create table if not exists plates (stream text, time int, wall real, plate text)")
 database.execute("create index if not exists seen on plates (stream, time)")
-# A picture that comes again after a crash has the same time, to a few of its 90,000 ticks a second.
+# A picture that is replayed after a crash has the same RTP time to within a few ticks (90,000 per second).
 add = """insert into plates select :stream, :time, :wall, :plate where not exists
     (select 1 from plates where stream = :stream and time between :time - 900 and :time + 900 and plate = :plate)"""
 
@@ -29,5 +29,5 @@ for batch in mtxfleet.watch(cameras, worker="plates", checkpoints=rules, size=(1
         for picture in batch:
             seen = {"stream": picture.stream, "time": picture.frame.rtp_time, "wall": picture.wall}
             database.executemany(add, [{**seen, "plate": plate} for plate in plates(picture.image)])
-    # Only now: what was not stored comes again.
+    # Acknowledge only after the commit, so that a crash replays anything that was not stored.
     batch.done()

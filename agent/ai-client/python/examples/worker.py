@@ -1,8 +1,8 @@
-"""A whole worker: reads one camera, keeps what it found in SQLite, and goes on where it was when it is started again.
+"""A complete worker. It reads one camera, stores its results in SQLite, and resumes from its checkpoint on restart.
 
     python worker.py cam1 anpr-1 --database seen.db --url rtsp://live.example:9554 --cluster berlin
 
-Redis, agents and token come from MTXFLEET_REDIS, MTXFLEET_AGENTS and MTXFLEET_WORKER_TOKEN. Ctrl-C ends it.
+Set MTXFLEET_REDIS, MTXFLEET_AGENTS and MTXFLEET_WORKER_TOKEN to connect to the fleet. Press Ctrl-C to stop.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ TABLES = """
 
 
 class Store:
-    """What was seen: one row for each frame, however often it comes."""
+    """Stores one row per frame, even if a frame is delivered again after a restart."""
 
     def __init__(self, path: str, keep_video: bool) -> None:
         self.database = sqlite3.connect(path, isolation_level=None)
         self.database.execute("pragma journal_mode = wal")
-        # Holds over a kill. Waiting for the disk at each frame would make a busy machine fall behind its camera.
+        # This mode survives a killed process. Syncing every frame to disk would make a busy machine fall behind.
         self.database.execute("pragma synchronous = normal")
         self.database.executescript(TABLES)
         self.keep_video = keep_video
 
     def frame(self, frame: Frame) -> None:
         digest = hashlib.blake2b(frame.data, digest_size=16).digest()
-        # An earlier life may have got so far, but not to its next checkpoint.
+        # An earlier run may have stored this frame and stopped before its next checkpoint.
         if frame.replayed and self.database.execute("select 1 from frames where digest = ?", [digest]).fetchone():
             return
         row = (digest, frame.wall, frame.keyframe, frame.recorded, frame.data if self.keep_video else None)
@@ -77,7 +77,7 @@ class Worker:
             self.take_video(item)
 
     def take_video(self, frame: Frame) -> None:
-        # Those for decoding only were stored by an earlier life.
+        # Decode-only frames were already stored by an earlier run.
         if not frame.decode_only:
             self.frames += 1
             self.store.frame(frame)
@@ -88,12 +88,12 @@ class Worker:
             self.pictures += 1
             self.shape = list(picture.image.shape)
             self.store.brightness(picture.frame, float(picture.image.mean()))
-            # Only now: a picture may come several frames after its frame.
+            # Acknowledge the picture, not the frame, because the decoder may output it several frames later.
             picture.done()
 
     def decoder(self, frame: Frame) -> Decoder:
         if self.made is None:
-            # Needs mtxfleet[av], so only where it is asked for.
+            # Imported here because only --decode needs mtxfleet[av].
             from mtxfleet.pictures import Decoder
 
             self.made = Decoder(frame.codec, checkpoints=True)
@@ -119,11 +119,11 @@ def main() -> None:
     options.add_argument("--url")
     options.add_argument("--cluster")
     options.add_argument("--database", required=True)
-    options.add_argument("--keep-video", action="store_true", help="the frames themselves too")
-    options.add_argument("--decode", action="store_true", help="the brightness of each picture (needs mtxfleet[av])")
+    options.add_argument("--keep-video", action="store_true", help="also store the encoded frames")
+    options.add_argument("--decode", action="store_true", help="store the brightness of each picture (needs mtxfleet[av])")
     options.add_argument("--asyncio", action="store_true")
     options.add_argument("--redundancy", type=int, default=1)
-    options.add_argument("--metrics", type=int, help="port for Prometheus")
+    options.add_argument("--metrics", type=int, help="serve Prometheus metrics on this port")
     given = options.parse_args()
     logging.basicConfig(level=logging.INFO, stream=sys.stderr)
     if given.metrics is not None:

@@ -1,8 +1,7 @@
-//! Waits of asyncio: a socket that becomes readable when what is waited for may be there.
+//! Lets asyncio wait for Rust futures, using a socket that becomes readable when a future is woken.
 //!
-//! The event loop watches it as it watches all others, and looks at the wait itself when it is readable: no task and no
-//! thread is woken in between, and the threads of the streams never ask for the GIL, so a program that computes holds up
-//! nobody's reading.
+//! The event loop watches the socket and polls the future itself, so no extra task or thread is involved. The stream
+//! threads never take the GIL, so a busy Python program cannot delay network reads.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::fd::{AsRawFd as _, RawFd};
@@ -20,7 +19,8 @@ use crate::runtime::runtime;
 
 type Wait = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
-/// For one wait at a time; then it can be used again. Dropped, it waits no longer.
+/// Signals asyncio when a Rust future may be ready. A bell serves one wait at a time and can be reused. Dropping it
+/// cancels the wait.
 #[pyclass(frozen, module = "mtxfleet")]
 pub(crate) struct Bell {
     read_end: UnixStream,
@@ -28,7 +28,7 @@ pub(crate) struct Bell {
     waiting: Mutex<Option<Wait>>,
 }
 
-/// Rings once, until it is heard.
+/// Wakes the event loop by writing one byte. It writes no more until that byte has been read.
 struct SocketWaker {
     write_end: UnixStream,
     has_rung: AtomicBool,
@@ -41,7 +41,7 @@ impl Wake for SocketWaker {
 
     fn wake_by_ref(self: &Arc<Self>) {
         if !self.has_rung.swap(true, Ordering::AcqRel) {
-            // Fails only where nobody listens any more.
+            // The write fails only if the read end was closed.
             let _ = (&self.write_end).write(&[1]);
         }
     }
@@ -58,25 +58,25 @@ impl Bell {
         Ok(Self { read_end, waker, waiting: Mutex::default() })
     }
 
-    /// What the event loop watches for reading.
+    /// Returns the file descriptor that the event loop watches for readability.
     fn fileno(&self) -> RawFd {
         self.read_end.as_raw_fd()
     }
 
-    /// Whether the wait is over; to be asked when the loop says that the socket is readable. Raises what ended it.
+    /// Returns whether the wait has finished, and raises its error if it failed. Call this when the socket is readable.
     fn answer(&self) -> PyResult<bool> {
         match (&self.read_end).read(&mut [0]) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             read => drop(read?),
         }
-        // Before it is looked at: what comes from here on rings again.
+        // Reset the flag before polling, so that a wake-up during the poll is not lost.
         self.waker.has_rung.store(false, Ordering::Release);
         self.look()
     }
 }
 
 impl Bell {
-    /// Rings when `wait` may be over; whether it is already.
+    /// Starts waiting for `wait`, and returns whether it has already finished.
     pub(crate) fn after(&self, wait: impl Future<Output = Result<(), Error>> + Send + 'static) -> PyResult<bool> {
         *self.waiting.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::pin(wait));
         self.look()
@@ -85,7 +85,7 @@ impl Bell {
     fn look(&self) -> PyResult<bool> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(wait) = waiting.as_mut() else { return Ok(true) };
-        // It may start tasks and timers.
+        // The future may start Tokio tasks and timers.
         let _entered = runtime()?.enter();
         match wait.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&self.waker)))) {
             Poll::Pending => Ok(false),

@@ -1,4 +1,4 @@
-//! Figures of all streams of this process, in Prometheus's text format.
+//! Exposes the metrics of all streams in this process in Prometheus text format.
 
 use std::net::SocketAddr;
 use std::sync::{LazyLock, Mutex, PoisonError};
@@ -9,10 +9,10 @@ use pyo3::prelude::*;
 
 use crate::runtime::runtime;
 
-/// Every stream that is open.
+/// The metrics registry that contains every open stream.
 pub(crate) static ALL: LazyLock<Metrics> = LazyLock::new(Metrics::default);
 
-/// They serve until the process ends.
+/// Keeps the metrics listeners alive until the process exits.
 static SERVING: Mutex<Vec<MetricsListener>> = Mutex::new(Vec::new());
 
 #[pyfunction]
@@ -20,11 +20,11 @@ pub(crate) fn metrics_text() -> String {
     ALL.render()
 }
 
-/// Serves [`metrics_text`] at `HOST:PORT`, and gives the port.
+/// Serves [`metrics_text`] at `HOST:PORT` and returns the bound port.
 #[pyfunction]
 pub(crate) fn serve_metrics(python: Python<'_>, host: &str, port: u16) -> PyResult<u16> {
     let runtime = runtime()?;
-    let ip = host.parse().map_err(|_| PyValueError::new_err(format!("host: {host:?} is no IP address")))?;
+    let ip = host.parse().map_err(|_| PyValueError::new_err(format!("host: {host:?} is not an IP address")))?;
     let listen = SocketAddr::new(ip, port);
     let serving = python.detach(|| runtime.block_on(ALL.serve(listen)));
     let listener = serving.map_err(|error| PyOSError::new_err(format!("{listen}: {error}")))?;

@@ -1,4 +1,4 @@
-//! What a Python program gets: plain, frozen objects.
+//! The immutable Python objects that a stream returns: frames, discontinuities, tracks and start positions.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -8,20 +8,21 @@ use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBytes, PyList};
 
-/// Copying so many bytes takes some 50 us, several times what it costs to give the GIL away and get it back.
+/// Copies of at least this many bytes release the GIL. Such a copy takes about 50 us, several times the cost of
+/// releasing and reacquiring the GIL.
 const LARGE: usize = 256 * 1024;
 
-/// One access unit: an encoded picture, or a piece of sound.
+/// One encoded video or audio frame (an access unit).
 #[pyclass(frozen, module = "mtxfleet")]
 pub(crate) struct Frame {
     frame: client::Frame,
-    /// Missing frames right before this one.
+    /// The loss directly before this frame, if any.
     #[pyo3(get)]
     gap: Option<Discontinuity>,
-    /// Seconds since 1970 when it came, by this machine's clock.
+    /// The arrival time in Unix seconds, according to this machine's clock.
     #[pyo3(get)]
     received: f64,
-    /// Made when first asked for: many programs pass most frames by.
+    /// Created on first access, because many programs never read the data of most frames.
     data: PyOnceLock<Py<PyBytes>>,
 }
 
@@ -32,19 +33,19 @@ impl Frame {
     }
 }
 
-/// Everything that makes up a frame, as [`Frame::new`] takes it.
+/// The constructor arguments of a frame, used for pickling.
 type Parts<'py> =
     (usize, &'static str, i64, Bound<'py, PyList>, bool, Option<f64>, Flags, u64, Option<Discontinuity>, f64);
 
-/// `decode_only`, `replayed`, `recorded`.
+/// The `decode_only`, `replayed` and `recorded` flags of a frame, in that order.
 type Flags = (bool, bool, bool);
 
 #[pymethods]
 impl Frame {
-    /// One that was pickled. It is of no stream any more: [`Frame::done`] does nothing.
+    /// Restores a pickled frame. The copy is detached from its stream, so [`Frame::done`] does nothing.
     #[new]
     #[pyo3(signature = (track, codec, rtp_time, payloads, keyframe, wall, flags, skipped, gap, received=0.0, /))]
-    #[expect(clippy::too_many_arguments, reason = "as many as a frame has parts")]
+    #[expect(clippy::too_many_arguments, reason = "one argument per pickled field")]
     fn restored(
         track: usize,
         codec: &str,
@@ -61,12 +62,12 @@ impl Frame {
             "h264" => Codec::H264,
             "h265" => Codec::H265,
             "other" => Codec::Other,
-            _ => return Err(PyValueError::new_err(format!("{codec:?} is no codec of a frame"))),
+            _ => return Err(PyValueError::new_err(format!("unknown codec {codec:?}; expected h264, h265 or other"))),
         };
         let mut payloads = payloads.iter().map(|payload| payload.as_bytes().to_vec());
         let data = match codec {
             Codec::Other => Data::Payloads(payloads.map(Into::into).collect()),
-            // It is one.
+            // H.264 and H.265 frames have exactly one payload.
             _ => Data::AnnexB(payloads.next().unwrap_or_default().into()),
         };
         let mut frame = client::Frame::new(track, codec, rtp_time, keyframe, data);
@@ -104,54 +105,55 @@ impl Frame {
         codec(self.frame.codec)
     }
 
-    /// Ticks of the track's clock, on one time line over all moves.
+    /// The timestamp in ticks of the track's clock, continuous across moves.
     #[getter]
     fn rtp_time(&self) -> i64 {
         self.frame.rtp_time
     }
 
-    /// Seconds since 1970 when the camera took it; `None` until that is known.
+    /// The capture time in Unix seconds, or `None` if not known yet.
     #[getter]
     fn wall(&self) -> Option<f64> {
         seconds(self.frame.taken()?)
     }
 
-    /// A decoder can start here.
+    /// Whether a decoder can start at this frame.
     #[getter]
     fn keyframe(&self) -> bool {
         self.frame.keyframe
     }
 
-    /// Handed over before; comes again for the decoder only.
+    /// Whether this frame was already processed and is repeated only for the decoder.
     #[getter]
     fn decode_only(&self) -> bool {
         self.frame.decode_only
     }
 
-    /// Taken while, or shortly before, this worker was away: an earlier life may have had it.
+    /// Whether this frame was captured while the worker was down, or shortly before. An earlier run may have processed
+    /// it.
     #[getter]
     fn replayed(&self) -> bool {
         self.frame.replayed
     }
 
-    /// It comes from a recording.
+    /// Whether this frame comes from a recording.
     #[getter]
     fn recorded(&self) -> bool {
         self.frame.recorded
     }
 
-    /// Frames of its track that were left out right before it.
+    /// The number of frames on this track that were skipped directly before this frame.
     #[getter]
     fn skipped(&self) -> u64 {
         self.frame.skipped
     }
 
-    /// This frame and all before it on its track are finished with.
+    /// Marks this frame and all earlier frames on its track as processed.
     fn done(&self) {
         self.frame.done();
     }
 
-    /// H.264 and H.265: NAL units behind start codes (Annex B). Others: the payloads of its packets, joined.
+    /// For H.264 and H.265, the NAL units in Annex B format. For other codecs, the concatenated RTP payloads.
     #[getter]
     fn data(&self, python: Python<'_>) -> PyResult<Py<PyBytes>> {
         let made = self.data.get_or_try_init(python, || match &self.frame.data {
@@ -161,7 +163,7 @@ impl Frame {
         Ok(made.clone_ref(python))
     }
 
-    /// One `bytes` for each RTP packet; of H.264 and H.265 one for the whole frame.
+    /// One `bytes` per RTP packet. For H.264 and H.265, a single `bytes` with the whole frame.
     #[getter]
     fn payloads<'py>(&self, python: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         match &self.frame.data {
@@ -187,7 +189,7 @@ impl Frame {
     }
 }
 
-/// One copy, and other threads of Python run meanwhile where it takes long enough.
+/// Copies `bytes` into a Python object, releasing the GIL for large copies.
 fn copied(python: Python<'_>, bytes: &[u8]) -> PyResult<Py<PyBytes>> {
     let made = PyBytes::new_with(python, bytes.len(), |to| {
         if bytes.len() < LARGE {
@@ -200,20 +202,20 @@ fn copied(python: Python<'_>, bytes: &[u8]) -> PyResult<Py<PyBytes>> {
     Ok(made?.unbind())
 }
 
-/// A place where frames are missing, or may be.
+/// A point in the stream where frames are or may be missing.
 #[pyclass(frozen, get_all, module = "mtxfleet", from_py_object)]
 #[derive(Debug, Clone)]
 pub(crate) struct Discontinuity {
     /// Index into `Stream.tracks`.
     track: usize,
-    /// `Frame.rtp_time` of the last frame before it, and of the next one.
+    /// `Frame.rtp_time` of the last frame before the gap. `before` is that of the first frame after the gap.
     after: Option<i64>,
     before: i64,
-    /// Packets missing; `None` when the camera's numbering cannot tell.
+    /// The number of missing packets, or `None` if the sequence numbers do not reveal it.
     lost_packets: Option<u64>,
-    /// `lost`: packets that never came. `unproven_switch`: frames may be missing or come twice.
+    /// `lost`: some packets never arrived. `unproven_switch`: frames may be missing or repeated.
     kind: &'static str,
-    /// From the last frame before it to the next one; `None` where there was none before.
+    /// The time between the frames on either side of the gap, or `None` if no frame preceded it.
     seconds: Option<f64>,
 }
 
@@ -230,7 +232,7 @@ impl Discontinuity {
         seconds: Option<f64>,
     ) -> PyResult<Self> {
         let kind = [LOST, UNPROVEN].into_iter().find(|known| *known == kind);
-        let kind = kind.ok_or_else(|| PyValueError::new_err("kind: \"lost\" or \"unproven_switch\""))?;
+        let kind = kind.ok_or_else(|| PyValueError::new_err("kind: must be \"lost\" or \"unproven_switch\""))?;
         Ok(Self { track, after, before, lost_packets, kind, seconds })
     }
 
@@ -260,11 +262,11 @@ impl Discontinuity {
         self.track
     }
 
-    /// This one and the next, with no frame between them, as one.
+    /// Merges this discontinuity with the next one. No frame may lie between them.
     pub(crate) fn and(self, next: &Self) -> Self {
         let lost_packets = self.lost_packets.zip(next.lost_packets).map(|(first, second)| first + second);
         let kind = if next.kind == UNPROVEN { UNPROVEN } else { self.kind };
-        // Both are told from the same frame on.
+        // Both durations are measured from the same frame, so the later one is the total.
         let seconds = next.seconds.or(self.seconds);
         Self { lost_packets, kind, seconds, before: next.before, ..self }
     }
@@ -273,19 +275,19 @@ impl Discontinuity {
 const LOST: &str = "lost";
 const UNPROVEN: &str = "unproven_switch";
 
-/// Where a stream with checkpoints began.
+/// The position at which a stream started.
 #[pyclass(frozen, get_all, module = "mtxfleet")]
 #[derive(Debug, Default)]
 pub(crate) struct Start {
     /// `live`, `resumed` or `unknown`.
     kind: &'static str,
-    /// Resumed: frames finished with in earlier lives.
+    /// If resumed, the number of frames processed by earlier runs.
     done: u64,
-    /// Resumed: `Frame.rtp_time` of the last of them.
+    /// If resumed, the `Frame.rtp_time` of the last processed frame.
     after: Option<i64>,
-    /// Resumed: seconds since 1970 when that was taken.
+    /// If resumed, the capture time of the last processed frame, in Unix seconds.
     at: Option<f64>,
-    /// Unknown: why.
+    /// If the kind is `unknown`, the reason why no checkpoint could be read.
     why: Option<String>,
 }
 
@@ -318,10 +320,10 @@ impl From<&client::Start> for Start {
 pub(crate) struct Track {
     /// `video`, `audio` or `application`.
     media: String,
-    /// `h264`, `h265`, `mpeg4-generic`, ...
+    /// The encoding name from the SDP, such as `h264`, `h265` or `mpeg4-generic`.
     encoding: String,
     codec: &'static str,
-    /// Ticks of `Frame.rtp_time` in a second.
+    /// The number of `Frame.rtp_time` ticks per second.
     clock_rate: u32,
     /// H.264 and H.265: parameter sets in Annex B form; empty when the camera's SDP has none.
     parameter_sets: Vec<u8>,
@@ -357,7 +359,7 @@ fn codec(codec: Codec) -> &'static str {
     }
 }
 
-/// `None` before 1970, which is a camera's clock that was never set.
+/// Converts to Unix seconds. Returns `None` for times before 1970, which indicate an unset camera clock.
 fn seconds(time: SystemTime) -> Option<f64> {
     Some(time.duration_since(UNIX_EPOCH).ok()?.as_secs_f64())
 }

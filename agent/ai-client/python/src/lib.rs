@@ -1,7 +1,7 @@
-//! The native part of the Python module `mtxfleet`: the worker library with the GIL released.
+//! The native extension of the Python module `mtxfleet`. It runs the worker library with the GIL released.
 //!
-//! What Python programs see is in `mtxfleet/` beside this crate: [`stream`] is wrapped there by `mtxfleet.Stream`, which
-//! adds iteration, defaults from the environment, logging and decoding.
+//! The public Python API is in `python/mtxfleet/`. There, `mtxfleet.Stream` wraps [`stream`] and adds iteration,
+//! defaults from the environment, logging and decoding.
 
 mod bell;
 mod errors;

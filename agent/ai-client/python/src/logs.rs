@@ -1,4 +1,5 @@
-//! What the library logs, for Python's `logging`: a thread of its own passes it on, so that no stream waits for the GIL.
+//! Forwards the library's log events to Python's `logging`. A dedicated thread does this, so that streams never wait
+//! for the GIL.
 
 use std::fmt::{Debug, Write as _};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -13,10 +14,10 @@ use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Layer, Registry};
 
-/// Lines that wait for the GIL; more are dropped.
+/// The maximum number of queued log records. Further records are dropped.
 const QUEUE: usize = 1024;
 
-/// Python's numbers of the levels.
+/// The numeric levels of Python's `logging` module.
 const INFO: u8 = 20;
 const WARNING: u8 = 30;
 const ERROR: u8 = 40;
@@ -26,16 +27,16 @@ struct LogRecord {
     text: String,
 }
 
-/// `None` is the end.
+/// Sends records to the logging thread. `None` stops the thread.
 type Lines = SyncSender<Option<LogRecord>>;
 
-/// Everything of our own crates from INFO on.
+/// A tracing layer that forwards the events of mtxfleet crates at level INFO and above.
 struct Forward(Lines);
 
-/// The thread, and how it is told to end.
+/// The logging thread and the channel used to stop it.
 static PASSING: Mutex<Option<(Lines, JoinHandle<()>)>> = Mutex::new(None);
 
-/// Begins to pass lines on; once in a process.
+/// Starts forwarding log events. Only the first call in a process has an effect.
 pub(crate) fn start(python: Python<'_>) -> PyResult<()> {
     let (lines, passed) = sync_channel(QUEUE);
     if tracing::subscriber::set_global_default(Registry::default().with(Forward(lines.clone()))).is_err() {
@@ -43,12 +44,12 @@ pub(crate) fn start(python: Python<'_>) -> PyResult<()> {
     }
     let thread = std::thread::Builder::new().name("mtxfleet-log".to_owned()).spawn(move || pass_on(&passed))?;
     *PASSING.lock().unwrap_or_else(PoisonError::into_inner) = Some((lines, thread));
-    // A thread that asks for the GIL while the interpreter ends would be ended by force.
+    // Stop the thread at exit. Python kills threads that request the GIL during interpreter shutdown.
     let stop = pyo3::wrap_pyfunction!(stop, python)?;
     python.import("atexit")?.call_method1("register", (stop,)).map(drop)
 }
 
-/// Waits until what was logged so far is passed on, and ends the thread.
+/// Flushes the queued records and stops the logging thread.
 #[pyfunction]
 fn stop(python: Python<'_>) {
     let passing = PASSING.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -74,7 +75,7 @@ fn pass_on(lines: &Receiver<Option<LogRecord>>) {
     }
 }
 
-/// The stream that a span is of.
+/// The name of the stream that a span belongs to.
 struct Stream(String);
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Forward {
@@ -101,12 +102,12 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Forward {
         let mut spans = context.event_scope(event).into_iter().flatten();
         let of_span = || spans.find_map(|span| span.extensions().get::<Stream>().map(|Stream(stream)| stream.clone()));
         words.stream = words.stream.or_else(of_span);
-        // Where it is full, Python has not taken a line for long: nobody is to wait for that.
+        // If the queue is full, Python has stalled. Drop the record instead of blocking the stream.
         let _ = self.0.try_send(Some(LogRecord { level, text: words.line() }));
     }
 }
 
-/// `STREAM: MESSAGE (NAME: VALUE, ...)`.
+/// Collects an event's fields and formats them as `STREAM: MESSAGE (NAME: VALUE, ...)`.
 #[derive(Default)]
 struct Words {
     stream: Option<String>,

@@ -1,4 +1,4 @@
-//! What `mtxfleet.Stream` was given, as the library's configuration.
+//! Converts the arguments of `mtxfleet.Stream` into a `StreamConfig`.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use pyo3::prelude::*;
 
 use crate::errors::to_python;
 
-/// A `dict` with every key; the defaults are those of `mtxfleet.Stream`.
+/// The options `dict` from Python. Every key is present, because `mtxfleet.Stream` fills in the defaults.
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 pub(crate) struct Options {
@@ -43,7 +43,7 @@ pub(crate) struct Options {
     on_discontinuity: Given<Option<Callback>>,
 }
 
-/// What was given, or why it is none: the rest is looked at all the same.
+/// An argument or its conversion error. Deferring the error allows all invalid arguments to be reported together.
 struct Given<T>(PyResult<T>);
 
 impl<'a, 'py, T: FromPyObject<'a, 'py>> FromPyObject<'a, 'py> for Given<T> {
@@ -54,14 +54,14 @@ impl<'a, 'py, T: FromPyObject<'a, 'py>> FromPyObject<'a, 'py> for Given<T> {
     }
 }
 
-/// What Python calls by itself.
+/// Checks that an argument is callable. Only the Python wrapper calls it.
 struct Callback;
 
 impl<'a, 'py> FromPyObject<'a, 'py> for Callback {
     type Error = PyErr;
 
     fn extract(given: Borrowed<'a, 'py, PyAny>) -> PyResult<Self> {
-        if given.is_callable() { Ok(Self) } else { Err(PyTypeError::new_err("it cannot be called")) }
+        if given.is_callable() { Ok(Self) } else { Err(PyTypeError::new_err("must be callable")) }
     }
 }
 
@@ -73,8 +73,8 @@ struct Rules {
     journal: Option<PathBuf>,
 }
 
-/// What is wrong with the arguments, one a line. What is wrong already has a value in its place that is right, so that all else
-/// can be looked at.
+/// Collects one message per invalid argument. Each invalid value is replaced by a valid placeholder so that validation
+/// can continue.
 #[derive(Default)]
 struct Faults(Vec<String>);
 
@@ -93,7 +93,7 @@ impl Faults {
     fn needed(&mut self, name: &str, given: Given<Option<String>>, example: &str) -> String {
         self.value_or(name, given, Some(example.to_owned())).filter(|given| !given.is_empty()).unwrap_or_else(|| {
             let variable = format!("MTXFLEET_{}", name.to_uppercase());
-            self.0.push(format!("{name}: give it, or set {variable}, for example \"{example}\""));
+            self.0.push(format!("{name}: required; pass it or set {variable}, for example \"{example}\""));
             example.to_owned()
         })
     }
@@ -112,7 +112,7 @@ impl Faults {
 }
 
 impl TryFrom<Options> for StreamConfig {
-    /// `ValueError`, with everything that is wrong.
+    /// A `ValueError` that lists all invalid arguments.
     type Error = PyErr;
 
     fn try_from(given: Options) -> PyResult<Self> {
@@ -125,7 +125,7 @@ impl TryFrom<Options> for StreamConfig {
             "direct" => Via::Direct,
             "stable-url" => Via::StableUrl,
             other => {
-                faults.0.push(format!("via: {other:?}; write \"direct\" or \"stable-url\""));
+                faults.0.push(format!("via: {other:?} is invalid; use \"direct\" or \"stable-url\""));
                 Via::Direct
             }
         };
@@ -137,11 +137,11 @@ impl TryFrom<Options> for StreamConfig {
             (Some(file), None) => Trust::Authorities(file),
             (None, Some(fingerprint)) => Trust::Certificate(fingerprint),
             (Some(_), Some(_)) => {
-                faults.0.push("fingerprint: without authority; one of them says whom to trust".to_owned());
+                faults.0.push("fingerprint: cannot be combined with authority; set only one of them".to_owned());
                 Trust::Machine
             }
         };
-        // Frames are taken from the library ahead of the program, so which are finished with is said from Python.
+        // The wrapper reads frames ahead of the application, so it must acknowledge them explicitly.
         let checkpoints = faults.value("checkpoints", given.checkpoints).map(|rules| Checkpoints {
             every_frames: u64::try_from(rules.every_frames).unwrap_or_default(),
             every: faults.seconds("every", rules.every),
@@ -160,7 +160,7 @@ impl TryFrom<Options> for StreamConfig {
             password_file: faults.value("password_file", given.password_file),
             trust,
             checkpoints,
-            // What does not fit is refused as 0 is.
+            // An out-of-range value becomes 0, which validation rejects.
             redundancy: u8::try_from(faults.value_or("redundancy", given.redundancy, 1)).unwrap_or_default(),
             recordings: faults.value("recordings", given.recordings),
             latest: faults.value("latest", given.latest).map(|latest| faults.seconds("latest", latest)),
@@ -184,12 +184,14 @@ impl TryFrom<Options> for StreamConfig {
     }
 }
 
+/// Converts seconds to a `Duration`.
+///
 /// # Errors
-/// `ValueError` for what is no length of time.
+/// `ValueError` if `seconds` is negative, too large or not a number.
 pub(crate) fn duration(name: &str, seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds).map_err(|_| PyValueError::new_err(no_seconds(name, seconds)))
 }
 
 fn no_seconds(name: &str, seconds: f64) -> String {
-    format!("{name}: {seconds} is no number of seconds of 0 or more")
+    format!("{name}: {seconds} is invalid; expected a non-negative number of seconds")
 }

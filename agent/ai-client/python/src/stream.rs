@@ -1,8 +1,8 @@
-//! One stream, for blocking callers and for asyncio.
+//! The native side of a stream, for both blocking callers and asyncio.
 //!
-//! Waiting and taking are apart: [`SourceState::fill`] waits until there is something and leaves all that is there in [`Buffered`],
-//! from where it is taken one by one with the GIL held, which is released only to wait. A wait that is cancelled, by
-//! Ctrl-C or by asyncio, loses nothing, and whoever only asks for figures waits for nobody.
+//! Waiting is separate from taking. [`SourceState::fill`] waits with the GIL released and moves items into
+//! [`Buffered`], from which Python takes them one at a time. Cancelling a wait (by Ctrl-C or asyncio) therefore loses
+//! nothing, and reading metrics never blocks.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -27,37 +27,37 @@ use crate::runtime::runtime;
 
 const CLOSES_WITHIN: Duration = Duration::from_secs(8);
 
-/// Python runs its signal handlers (Ctrl-C) this often while nothing comes.
+/// How often a blocking wait lets Python run its signal handlers (Ctrl-C).
 const SIGNALS_EVERY: Duration = Duration::from_millis(100);
 
-/// Items taken over in one wait; one at a time where they are to be the newest.
+/// The maximum number of items fetched from the library per wait. With `latest`, items are fetched one at a time.
 const BATCH: usize = 32;
 
-/// A stream with its GIL-free machinery. `mtxfleet.Stream` is what programs use.
+/// The native stream object, which runs without the GIL. Programs use the `mtxfleet.Stream` wrapper.
 #[pyclass(frozen, module = "mtxfleet")]
 #[derive(Debug)]
 pub(crate) struct Source(Arc<SourceState>);
 
 #[derive(Debug)]
 struct SourceState {
-    /// Held by whoever waits.
+    /// Locked for the duration of a wait.
     phase: tokio::sync::Mutex<Phase>,
-    /// Held for a moment only.
+    /// Locked only briefly, never across an await.
     buffered: Mutex<Buffered>,
     opened: OnceLock<Opened>,
     closed: watch::Sender<bool>,
-    /// Items taken over in one wait. They wait here beside the `buffer` of the library.
+    /// The maximum number of items fetched per wait. These are queued in addition to the library's `buffer`.
     batch: usize,
 }
 
 #[derive(Debug, Default)]
 struct Buffered {
     items: VecDeque<Result<Item, client::Error>>,
-    /// Given already, and to be given again with the next frame of their track.
+    /// Discontinuities that were already returned and still need to be attached to the next frame of their track.
     gaps: Vec<Discontinuity>,
 }
 
-/// What can be asked while somebody else waits for a frame.
+/// Information about an open stream that can be read while another thread waits for a frame.
 #[derive(Debug)]
 struct Opened {
     tracks: Vec<client::Track>,
@@ -69,13 +69,13 @@ struct Opened {
 #[derive(Debug)]
 enum Phase {
     Configured(Box<StreamConfig>),
-    /// In a task of its own, so that it goes on while nobody waits.
+    /// Opening runs in its own task, so that it continues after a wait is cancelled.
     Opening(JoinHandle<Result<client::Stream, client::Error>>),
     Open(Box<client::Stream>),
     Over,
 }
 
-/// What a program is given, in order.
+/// An item returned to Python.
 #[derive(IntoPyObject)]
 pub(crate) enum Taken {
     Frame(Frame),
@@ -102,17 +102,17 @@ impl Source {
         self.wait(python, None, Wait::Open)
     }
 
-    /// The same for asyncio: `bell` rings when it is open, or could not be. Whether it is open already.
+    /// Starts opening the stream for asyncio. Returns true if it is already open. Otherwise `bell` signals the outcome.
     fn open_async(&self, bell: &Bell) -> PyResult<bool> {
         let state = Arc::clone(&self.0);
         bell.after(async move { state.reach(Wait::Open).await })
     }
 
-    /// The next frame or discontinuity, waited for with the GIL released; `None` once the stream was closed. `decodes`: by who
-    /// wants the newest picture, and decodes up to it.
+    /// Waits for the next frame or discontinuity with the GIL released. Returns `None` once the stream is closed. Set
+    /// `decodes` if the caller decodes its way to the newest frame.
     #[pyo3(signature = (timeout=None, decodes=false))]
     fn next(&self, python: Python<'_>, timeout: Option<f64>, decodes: bool) -> PyResult<Option<Taken>> {
-        // Refused in a fork, whatever came before it.
+        // Fail in a forked process even if items are already buffered.
         runtime()?;
         if let Some(taken) = self.take()? {
             return Ok(Some(taken));
@@ -122,22 +122,22 @@ impl Source {
         loop {
             self.wait(python, limit.map(|limit| limit.saturating_sub(began.elapsed())), Wait::Item { decodes })?;
             match self.take()? {
-                // Another thread took it.
+                // Another thread took the item.
                 None if !self.is_over() => {}
                 taken => return Ok(taken),
             }
         }
     }
 
-    /// For asyncio: `bell` rings when [`Source::take`] has something to give, or the stream is over. Whether that is so
-    /// already.
+    /// Waits, for asyncio, until [`Source::take`] has an item or the stream has ended. Returns true if that is already
+    /// the case. Otherwise `bell` signals it.
     #[pyo3(signature = (bell, decodes=false))]
     fn ready_async(&self, bell: &Bell, decodes: bool) -> PyResult<bool> {
         let state = Arc::clone(&self.0);
         bell.after(async move { state.reach(Wait::Item { decodes }).await })
     }
 
-    /// What has come and was not taken yet, if anything.
+    /// Returns the next buffered item, if there is one.
     fn take(&self) -> PyResult<Option<Taken>> {
         let mut buffered = self.0.buffered();
         match buffered.items.pop_front() {
@@ -160,7 +160,7 @@ impl Source {
         }
     }
 
-    /// As [`Source::next`], without a wait; `None` where nothing has come.
+    /// Like [`Source::next`], but returns `None` instead of waiting.
     fn now(&self, decodes: bool) -> PyResult<Option<Taken>> {
         if let Some(taken) = self.take()? {
             return Ok(Some(taken));
@@ -172,27 +172,27 @@ impl Source {
         }
     }
 
-    /// Whether there is more to take already, for who decodes up to the newest picture.
+    /// Returns whether another item is available without waiting. Used by callers that decode up to the newest frame.
     fn has_more(&self) -> PyResult<bool> {
         let _entered = runtime()?.enter();
         Ok(self.0.reach(Wait::Item { decodes: true }).now_or_never().is_some() && !self.0.buffered().items.is_empty())
     }
 
-    /// Nothing was begun yet.
+    /// True if the stream has been neither opened nor closed.
     #[getter]
     fn is_fresh(&self) -> bool {
         self.0.phase.try_lock().is_ok_and(|phase| matches!(*phase, Phase::Configured(_))) && !*self.0.closed.borrow()
     }
 
-    /// It was closed, or has ended, and gives nothing more.
+    /// True if the stream was closed, or has ended and has no items left.
     #[getter]
     fn is_over(&self) -> bool {
         let over = || self.0.phase.try_lock().is_ok_and(|phase| matches!(*phase, Phase::Over));
         *self.0.closed.borrow() || (over() && self.0.buffered().items.is_empty())
     }
 
-    /// Closes the connections and sends the last reports; a few seconds at most. What waits elsewhere ends. Interrupted
-    /// by Ctrl-C, it goes on behind the program's back.
+    /// Closes the connections, sends the final reports and ends all pending waits. This takes at most a few seconds.
+    /// After Ctrl-C, closing continues in the background.
     fn close(&self, python: Python<'_>) -> PyResult<()> {
         close(python, vec![Arc::clone(&self.0)])
     }
@@ -230,7 +230,7 @@ impl Source {
         Ok(dict)
     }
 
-    /// The figures that Prometheus gets, by their names there.
+    /// The stream's Prometheus metrics, keyed by name.
     #[getter]
     fn metrics<'py>(&self, python: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let dict = PyDict::new(python);
@@ -256,14 +256,14 @@ impl Source {
         }
     }
 
-    /// Id of the connection that delivers; `None` while none does.
+    /// The ID of the connection that currently delivers frames, or `None` if there is none.
     #[getter]
     fn leg(&self) -> PyResult<Option<String>> {
         Ok(self.0.opened()?.status.borrow().leg.as_ref().map(ToString::to_string))
     }
 }
 
-/// Waits until one of several has something to take, or is over; whether that came in time. See [`Source::now`].
+/// Waits until any of `sources` has an item for [`Source::now`] or has ended. Returns false on timeout.
 #[pyfunction]
 pub(crate) fn wait_any(
     python: Python<'_>,
@@ -284,7 +284,7 @@ pub(crate) fn wait_any(
     }))
 }
 
-/// As [`Source::close`], of all at once.
+/// Closes several sources concurrently. See [`Source::close`].
 #[pyfunction]
 pub(crate) fn close_all(python: Python<'_>, sources: Vec<PyRef<'_, Source>>) -> PyResult<()> {
     close(python, sources.iter().map(|source| Arc::clone(&source.0)).collect())
@@ -293,7 +293,8 @@ pub(crate) fn close_all(python: Python<'_>, sources: Vec<PyRef<'_, Source>>) -> 
 fn close(python: Python<'_>, sources: Vec<Arc<SourceState>>) -> PyResult<()> {
     let runtime = runtime()?;
     let mut closing = runtime.spawn(join_all(sources.into_iter().map(|state| async move { state.close().await })));
-    // An event loop on this very thread may hold a stream: closing goes on once that turns.
+    // The wait is bounded because an event loop on this thread may hold a stream's lock. Closing then finishes when
+    // that loop runs again.
     let end = Instant::now() + CLOSES_WITHIN;
     while Instant::now() < end
         && python.detach(|| runtime.block_on(async { timeout(SIGNALS_EVERY, &mut closing).await })).is_err()
@@ -303,7 +304,7 @@ fn close(python: Python<'_>, sources: Vec<Arc<SourceState>>) -> PyResult<()> {
     Ok(())
 }
 
-/// Names of the streams that the fleet has now. Of the options only those count that say whom to ask.
+/// Returns the names of the streams that the fleet currently has. Only the options for reaching agents are used.
 #[pyfunction]
 pub(crate) fn published(python: Python<'_>, options: Options) -> PyResult<Vec<String>> {
     let (config, runtime) = (StreamConfig::try_from(options)?, runtime()?);
@@ -312,7 +313,7 @@ pub(crate) fn published(python: Python<'_>, options: Options) -> PyResult<Vec<St
         .map_err(|error| StreamError::new_err(error.to_string()))
 }
 
-/// What is waited for.
+/// The condition that a wait is for.
 #[derive(Debug, Clone, Copy)]
 enum Wait {
     Open,
@@ -335,25 +336,25 @@ impl Source {
             }
             python.check_signals()?;
             if left.is_some_and(|left| left <= step) {
-                return Err(PyTimeoutError::new_err("no frame came in time; nothing is lost, so ask again"));
+                return Err(PyTimeoutError::new_err("timed out waiting for a frame; no frames were lost, so you can retry"));
             }
         }
     }
 }
 
 impl SourceState {
-    /// Cancel-safe.
+    /// Waits for the condition `what`, or until the source is closed. Cancel-safe.
     async fn reach(&self, what: Wait) -> Result<(), client::Error> {
         let mut closed = self.closed.subscribe();
         tokio::select! {
-            // An error means that the sender is gone, which `self` holds.
+            // This cannot fail, because `self` owns the sender.
             _ = closed.wait_for(|closed| *closed) => Ok(()),
             reached = async {
                 let mut phase = self.phase.lock().await;
                 match (self.open(&mut phase).await, what) {
                     (opened, Wait::Open) => return opened,
                     (Ok(()), Wait::Item { decodes }) => self.fill(&mut phase, decodes).await,
-                    // For whoever takes next.
+                    // Queue the error so that the next `take` raises it.
                     (Err(error), Wait::Item { .. }) => self.buffered().items.push_back(Err(error)),
                 }
                 Ok(())
@@ -361,7 +362,7 @@ impl SourceState {
         }
     }
 
-    /// Cancel-safe: the opening goes on in its own task.
+    /// Opens the stream if necessary. Cancel-safe, because opening runs in its own task.
     async fn open(&self, phase: &mut Phase) -> Result<(), client::Error> {
         loop {
             match phase {
@@ -376,7 +377,7 @@ impl SourceState {
                     let stream = opened?;
                     figures::ALL.add(&stream);
                     let (tracks, start) = (stream.tracks().to_vec(), stream.start().clone());
-                    // Opened once only.
+                    // A source is opened only once, so this always succeeds.
                     let _ = self.opened.set(Opened { tracks, start, status: stream.watch(), lag: stream.watch_lag() });
                     *phase = Phase::Open(Box::new(stream));
                 }
@@ -384,8 +385,8 @@ impl SourceState {
         }
     }
 
-    /// Waits until a frame, a gap, an error or the end is there, and takes along what has come as well. Cancel-safe:
-    /// nothing is awaited with an item in hand.
+    /// Waits for the next item or the end of the stream, then buffers up to `batch` items that are ready. Cancel-safe,
+    /// because no item is held across an await.
     async fn fill(&self, phase: &mut Phase, decodes: bool) {
         if !self.buffered().items.is_empty() {
             return;

@@ -8,7 +8,7 @@ const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// Two legs; the first has brought a second of frames, the second nothing yet.
+/// Creates an assembly with two legs. The first has delivered one second of frames, and the second nothing.
 fn two_legs() -> (Assembly, LegKey) {
     let track = Track {
         media: "video".to_owned(),
@@ -27,7 +27,7 @@ fn two_legs() -> (Assembly, LegKey) {
     (assembly, new)
 }
 
-/// 25 a second.
+/// Pushes the given frames at 25 fps.
 fn push_frames(assembly: &mut Assembly, leg: LegKey, which: impl IntoIterator<Item = u16>) {
     for n in which {
         let payload = Bytes::from(vec![0x65, 0x88, n as u8]);
@@ -48,7 +48,7 @@ fn frames_that_pass_while_no_server_answers_are_missed_and_those_of_a_camera_tha
         (2..=61).for_each(|second| assembly.tried_in_vain(ms(1_000 * second), may_be_off));
         let new = assembly.open_leg(ms(61_000), &[]);
         for n in 0..25_u16 {
-            // Another connection to the camera has other numbers.
+            // A new connection to the camera has different numbering.
             let (sequence, timestamp) = (40_000 + n, 1_000_000_000 + u32::from(n) * 3_600);
             let payload = Bytes::from(vec![0x65, 0x88, n as u8, 1]);
             let item = LegItem::Rtp { track: 0, sequence, timestamp, marker: true, payload };
@@ -101,7 +101,7 @@ fn frames_of_an_earlier_life_are_marked_by_the_clock_of_this_machine_whatever_th
             Item::Frame(frame) => (!frame.decode_only).then_some((frame.rtp_time / 3_600, frame.replayed)),
             Item::Discontinuity(_) => None,
         });
-        // What was taken before it was born, and half a second more.
+        // Frames captured before the restart, plus half a second of tolerance, are marked as replayed.
         let expected: Vec<_> = (20..100).map(|n| (n, n < 63)).collect();
         assert_eq!(frames.collect::<Vec<_>>(), expected, "{ahead:?} {behind:?}");
     }
@@ -113,7 +113,7 @@ fn a_worker_that_starts_again_knows_when_its_first_live_frames_were_taken() {
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
     let leg = assembly.open_leg(ms(0), &[]);
     assembly.resume(vec![HandedOver { hash: 0, time: 0, wall: wall_now() }]);
-    // The next report comes in ten seconds.
+    // This is the only report. The next would arrive in ten seconds.
     let report = LegItem::Report { track: 0, ntp: (wall_now().as_secs() + 2_208_988_800) << 32, rtp: 0 };
     assembly.push(ms(0), leg, report);
     assembly.caught_up();
@@ -151,7 +151,7 @@ async fn live_frames_that_are_skipped_for_a_recording_wait_again_when_it_is_gone
     for gone in [playback::Event::BrokeOff, playback::Event::Failed, playback::Event::Unknown] {
         let (mut assembly, leg, mut replay) = packets_were_lost();
         replay.apply(ms(2_400), playback::Event::Busy("others are served".to_owned()), &mut assembly);
-        assert!(assembly.splice.skip_live(), "it is promised");
+        assert!(assembly.splice.skip_live(), "a recording is expected");
         push_frames(&mut assembly, leg, 60..85);
         assert_eq!(assembly.splice.held(), 0);
         replay.apply(ms(3_400), gone("its agent went".to_owned()), &mut assembly);
@@ -162,7 +162,7 @@ async fn live_frames_that_are_skipped_for_a_recording_wait_again_when_it_is_gone
 
 #[test]
 fn live_frames_wait_for_a_recording_up_to_a_number_and_up_to_their_bytes_and_are_skipped_where_it_has_them() {
-    // Other streams hold all that is not each one's own.
+    // Simulate other streams having used up the shared pool.
     static NO_MORE: Budget = Budget::new(0);
     let many = OWN / 60_000;
     for (size, bound, promised) in [(4, MOST_HELD, false), (60_000, many, false), (60_000, many, true)] {
@@ -189,11 +189,11 @@ fn live_frames_wait_for_a_recording_up_to_a_number_and_up_to_their_bytes_and_are
         }
         (first + bound - 10..first + bound + 20).for_each(|n| push(&mut assembly, n));
         if promised {
-            assert!(assembly.splice.is_filling() && assembly.splice.waits_for_recording(), "it is yet to come");
+            assert!(assembly.splice.is_filling() && assembly.splice.waits_for_recording(), "the recording is still expected");
             assert_eq!((assembly.splice.held(), assembly.counters().frames), (0, 25));
             continue;
         }
-        assert!(!assembly.splice.is_filling(), "{size}: they go on without it");
+        assert!(!assembly.splice.is_filling(), "{size}: live frames continue without the recording");
         let counted = assembly.counters();
         assert_eq!((counted.lost_packets, counted.replayed), (10, 0), "{size}");
         assert!(counted.frames as usize >= 25 + bound, "{size}: {counted:?}");
@@ -211,7 +211,7 @@ async fn a_worker_that_comes_back_to_a_busy_process_gives_its_recording_up_only_
         let leg = assembly.open_leg(ms(0), &[]);
         assembly.resume(vec![HandedOver { hash: 0, time: 0, wall: wall_now() }]);
         if failed {
-            replay.apply(ms(0), playback::Event::Failed("its agent is away".to_owned()), &mut assembly);
+            replay.apply(ms(0), playback::Event::Failed("the agent is unreachable".to_owned()), &mut assembly);
         }
         for n in 0..(OWN / 60_000 + 10) as u16 {
             let mut payload = vec![0x65; 60_000];
@@ -249,7 +249,7 @@ fn a_recorded_keyframe_gets_the_parameter_sets_of_the_last_leg_however_many_ther
         wall,
         frame,
     });
-    let Some(Item::Frame(frame)) = assembly.take() else { panic!("it is handed over") };
+    let Some(Item::Frame(frame)) = assembly.take() else { panic!("expected a frame") };
     assert_eq!(frame.parameter_sets.map(|sets| sets.annex_b), Some(sets(10)));
 }
 
@@ -262,12 +262,12 @@ fn legs_that_nobody_reads_are_not_taken_for_silent() {
     }
     assert_eq!(assembly.covered, []);
     (1..=30).for_each(|tick| assembly.tick(ms(11_000 + 100 * tick)));
-    assert_eq!(assembly.covered, [new], "that was silence");
+    assert_eq!(assembly.covered, [new], "real silence covers the leg");
 }
 
 #[test]
 fn of_an_application_that_is_behind_the_recording_is_asked_for_when_its_frames_were_taken() {
-    // What is read now was taken half a minute ago; a clock that is wrong by an hour says nothing.
+    // A capture time 30 s ago is plausible. A capture time an hour ago indicates a wrong clock and is ignored.
     for (ago, expected) in [(30, 30), (3_600, 0)] {
         let (two, _) = two_legs();
         let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
@@ -282,9 +282,9 @@ fn of_an_application_that_is_behind_the_recording_is_asked_for_when_its_frames_w
     }
 }
 
-/// A worker that has lost packets, and asks an agent that is not there.
+/// Sets up a worker that has lost packets and whose agent is unreachable.
 fn packets_were_lost() -> (Assembly, LegKey, Replay) {
-    // Another part of the process may have installed it.
+    // Another test may already have installed the provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let config = StreamConfig {
         agents: vec!["http://127.0.0.1:1".into()],
@@ -307,12 +307,12 @@ async fn a_camera_that_nobody_records_stands_still_at_the_first_loss_and_hardly_
         let given_up = (0..200).map(|tenth| 100 * tenth).find(|after| {
             let now = ms(from + after);
             replay.tend(now, assembly);
-            replay.apply(now, playback::Event::Unknown("nobody knows of any".to_owned()), assembly);
+            replay.apply(now, playback::Event::Unknown("no recording is known".to_owned()), assembly);
             !assembly.splice.is_filling()
         });
-        given_up.expect("it waits for ever")
+        given_up.expect("the replay is eventually abandoned")
     };
-    // A node that is dead may have it.
+    // The first wait is long because a dead node may have the recording.
     assert!(given_up_after(&mut assembly, 0) >= 5_000);
     for minute in 1..4 {
         while assembly.take().is_some() {}
@@ -341,9 +341,10 @@ async fn live_frames_wait_while_agents_are_busy_with_others_but_not_for_ever() {
     assert!(given_up.is_some_and(|after| (120..=130).contains(&after)), "given up after {given_up:?} s");
 }
 
-/// A second of frames, and none since: the legs were lost. The replay has no agent, and so gets its answers at once.
+/// Sets up a worker that lost its legs after one second of frames. It has no agents, so replay events arrive
+/// immediately.
 fn camera_that_went_off() -> (Assembly, LegKey, Replay) {
-    // Another part of the process may have installed it.
+    // Another test may already have installed the provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let settings = CheckedConfig::try_from(StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab")).expect("valid");
     let (two, _) = two_legs();

@@ -1,4 +1,4 @@
-//! Claims and records on a real Redis that loses everything, and when a checkpoint is written.
+//! Tests checkpoint claims and records against a real Redis that loses its data, and the timing of writes.
 
 use super::*;
 use crate::shared_redis::tests::{a_redis, settings};
@@ -18,7 +18,7 @@ fn record(settings: &CheckedConfig, done: u64) -> String {
     serde_json::to_string(&checkpoint).expect("JSON")
 }
 
-/// Loses everything, and has a node of the fleet again.
+/// Flushes Redis and then registers one node, as an agent would.
 async fn lose(redis: &mut redis::aio::MultiplexedConnection, settings: &CheckedConfig) {
     let mut commands = redis::pipe();
     commands.cmd("FLUSHALL").ignore().hset(settings.keys.nodes(), "a", "{}").ignore();
@@ -44,16 +44,16 @@ async fn the_copy_that_began_last_keeps_the_checkpoint_also_when_redis_has_lost_
     old.began -= Duration::from_secs(60);
     let mut new = open().await;
     assert_eq!((old.epoch, new.epoch), (2, 1));
-    assert_eq!(old.write(&record(&settings, 8)).await.expect("answered"), Some(1), "the new one began later");
+    assert_eq!(old.write(&record(&settings, 8)).await.expect("answered"), Some(1), "the newer instance supersedes the older");
     assert_eq!(new.write(&record(&settings, 1)).await.expect("answered"), None);
 
-    // What is restored says when its copy began, to one that could not claim it at its own start.
+    // A restored claim includes its start time, so it also wins against an older instance that has not claimed yet.
     lose().await;
     assert_eq!(new.write(&record(&settings, 2)).await.expect("answered"), None);
     old.epoch = 0;
     assert_eq!(old.write(&record(&settings, 9)).await.expect("answered"), Some(1));
 
-    // The old one is first: the new one takes it back.
+    // If the older instance writes first, the newer instance takes the claim back.
     lose().await;
     old.epoch = 1;
     assert_eq!(old.write(&record(&settings, 9)).await.expect("answered"), None);
@@ -86,7 +86,7 @@ async fn a_worker_without_a_checkpoint_is_told_when_redis_may_have_lost_it() {
     assert_eq!(start().await, Start::Live);
     redis::cmd("SET").arg(settings.keys.emptied()).arg(1).exec_async(&mut other).await.expect("SET");
     let lost = start().await;
-    assert!(matches!(&lost, Start::Unknown { why } if why.contains("lost everything")), "{lost:?}");
+    assert!(matches!(&lost, Start::Unknown { why } if why.contains("lost all its data")), "{lost:?}");
     let mut store = Store::open(&settings, Checkpoints::default()).await.expect("opened").0;
     assert_eq!(store.write(&record(&settings, 7)).await.expect("answered"), None);
     assert!(matches!(start().await, Start::Resumed { done: 7, .. }));
@@ -108,7 +108,7 @@ async fn a_worker_that_starts_before_an_agent_finds_redis_emptied_is_told_too() 
     assert!(matches!(&start, Start::Unknown { .. }), "{start:?}");
 }
 
-/// Paused time stands still while the journal is written.
+/// Tokio's paused clock does not advance while the journal is being written.
 #[tokio::test(start_paused = true)]
 async fn frames_that_are_finished_with_during_a_write_are_written_right_after_it() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -130,7 +130,7 @@ async fn frames_that_are_finished_with_during_a_write_are_written_right_after_it
     tokio::spawn(store.run(track, stopped));
     for time in 0..2 {
         resuming.ledger.note(HandedOver { hash: 1, time, wall: Duration::ZERO }).done();
-        // The write begins.
+        // Let the write start.
         tokio::task::yield_now().await;
     }
     tokio::time::sleep(Duration::from_millis(10)).await;

@@ -5,7 +5,7 @@ use super::*;
 
 const FILE: &[u8] = include_bytes!("../../tests/data/two-seconds.mp4");
 
-/// The samples of a file that comes in pieces of this size, and how it ended.
+/// Parses `file` in chunks of `piece` bytes. Returns the samples and the final result.
 fn parsed(file: &[u8], piece: usize) -> (Vec<Sample>, Result<(), Fmp4Error>) {
     let (mut parser, mut samples) = (Parser::default(), Vec::new());
     for piece in file.chunks(piece.max(1)) {
@@ -27,7 +27,7 @@ fn every_picture_is_read_with_its_times_however_the_bytes_are_cut() {
     assert_eq!(whole.len(), 50);
     assert!(whole.iter().enumerate().all(|(at, sample)| sample.keyframe == (at % 25 == 0)));
     let steps: Vec<i64> = whole.windows(2).map(|pair| pair[1].dts - pair[0].dts).collect();
-    // ffmpeg lengthens the last picture of a fragment by what B-frames shift.
+    // ffmpeg extends the last frame of a fragment by the B-frame delay.
     assert!(
         steps.iter().filter(|step| **step == 3600).count() >= 48 && steps.iter().all(|step| *step > 0),
         "{steps:?}"
@@ -44,7 +44,7 @@ fn a_file_that_is_cut_off_has_the_fragments_that_came_whole() {
     let whole = parsed(FILE, FILE.len()).0;
     for end in (0..FILE.len()).step_by(97) {
         let (samples, ended) = parsed(&FILE[..end], 512);
-        ended.expect("nothing of it is wrong");
+        ended.expect("truncation is not an error");
         assert_eq!(samples, whole[..samples.len()]);
     }
     assert_eq!(parsed(&FILE[..FILE.len() * 3 / 4], 512).0.len(), 25);
@@ -65,7 +65,7 @@ fn sizes_that_lie_are_errors_and_take_no_memory() {
 fn a_fragment_has_no_more_samples_than_bytes() {
     let mut parser = Parser::default();
     parser.push(FILE).expect("a good file");
-    let tfhd = Tfhd { track_id: parser.video().expect("it has pictures").id, ..Tfhd::default() };
+    let tfhd = Tfhd { track_id: parser.video().expect("the file has a video track").id, ..Tfhd::default() };
     let run = Trun { data_offset: None, samples: TrunSamples::Inherited { count: 1_000, first_flags: None } };
     let traf = vec![Traf { tfhd, trun: vec![run], ..Traf::default() }];
     let mut fragment = Vec::new();
@@ -76,7 +76,7 @@ fn a_fragment_has_no_more_samples_than_bytes() {
 
 proptest! {
     #[test]
-    fn damaged_bytes_are_an_error_or_other_samples_and_never_more(
+    fn corrupt_input_yields_bounded_output(
         at in 0..FILE.len(), with in prop::collection::vec(any::<u8>(), 1..8)
     ) {
         let mut file = FILE.to_vec();

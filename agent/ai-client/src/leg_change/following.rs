@@ -1,24 +1,24 @@
-//! A leg that follows the owner of its stream.
+//! Extends the leg state machine to follow a stream's owner.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::{Action, Input, LegChange, Stage, Target};
 
-/// A leg that the owner did not give is asked for again after this long.
+/// The delay before retrying an owner at which a leg could not be opened.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Where the stream is to be read from.
+/// The owner that the stream should be read from.
 #[derive(Debug)]
 pub(crate) struct Goal {
     pub(super) target: Target,
-    /// Not before this is a leg opened there beside one that delivers.
+    /// The earliest time for the next attempt to move a working leg to `target`.
     pub(super) not_before: Duration,
 }
 
 impl LegChange {
-    /// The stream is to be had there from now on. A leg that delivers goes on until its successor covers it; one that was
-    /// being brought up elsewhere is given up; a wait is over.
+    /// Sets the owner to read from. A working leg continues until its successor covers it. An attempt at another target
+    /// is cancelled, and so is any back-off.
     pub(crate) fn follow(&mut self, now: Duration, target: Target) {
         if self.goal.as_ref().is_some_and(|goal| goal.target == target) {
             return;
@@ -38,7 +38,7 @@ impl LegChange {
         self.tend(now);
     }
 
-    /// Goes where the stream is, when the leg that delivers is elsewhere and nothing is under way.
+    /// Starts a move to the owner if the current leg is elsewhere and no attempt is in progress.
     pub(super) fn tend(&mut self, now: Duration) {
         let Some(goal) = &mut self.goal else { return };
         let elsewhere = self.current.is_some() && self.reads_at.as_ref() != Some(&goal.target);
@@ -76,7 +76,7 @@ mod tests {
         change
     }
 
-    /// The one leg that is to be opened now.
+    /// Returns the single leg that the pending actions open.
     fn opened(change: &mut LegChange) -> (LegId, Target) {
         let mut opened = change.actions().into_iter().filter_map(|action| match action {
             Action::Open { leg, target } => Some((leg, target)),
@@ -104,11 +104,11 @@ mod tests {
         let (second, at) = opened(&mut change);
         assert_eq!(at, target("i2"));
         plays(&mut change, 2 * SECOND, &second);
-        assert_eq!(change.actions(), [], "the old leg goes on");
+        assert_eq!(change.actions(), [], "the old leg stays open");
         change.apply(2 * SECOND, Input::Covered(&second));
         assert_eq!(change.actions(), [Action::Close { leg: first }]);
         change.apply(60 * SECOND, Input::Tick);
-        assert_eq!(change.actions(), [], "it is where it belongs");
+        assert_eq!(change.actions(), [], "the leg is already at the owner");
     }
 
     #[test]
@@ -120,7 +120,7 @@ mod tests {
         let (second, _) = opened(&mut change);
         change.apply(2 * SECOND, Input::Refused(&second, "404".into()));
         change.apply(2 * SECOND, Input::Tick);
-        assert_eq!(change.actions(), [Action::Close { leg: second }], "not at once");
+        assert_eq!(change.actions(), [Action::Close { leg: second }], "the retry is delayed");
         change.apply(3 * SECOND, Input::Tick);
         assert_eq!(opened(&mut change).1, target("i2"));
         assert_eq!(change.current(), Some(&first));
@@ -145,7 +145,7 @@ mod tests {
         plays(&mut change, SECOND, &first);
         change.apply(SECOND, Input::Ended(&first, "killed".into()));
         let mut now = SECOND;
-        // Its own back-off, at the owner that is gone.
+        // Build up a back-off with failed attempts at the dead owner.
         for _ in 0..4 {
             now += SECOND;
             change.apply(now, Input::Tick);

@@ -1,4 +1,5 @@
-//! What has been seen: the same event may come by pub/sub, the event log and SSE, with one id or with several.
+//! Remembers recent events and drains in order to ignore duplicates. The same event can arrive through pub/sub, the
+//! event log and SSE, possibly with different IDs.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::hash::Hash;
@@ -6,12 +7,12 @@ use std::time::Duration;
 
 use mtxfleet_wire::{DrainId, EventId, LegId, NodeId};
 
-/// Events remembered; catching up reads a few hundred at a time.
+/// The number of event IDs remembered. Catching up reads a few hundred events at a time.
 const EVENTS: usize = 4096;
 const LEGS: usize = 512;
 const DRAINS: usize = 64;
 
-/// The end of a drain may be missed; after this a node that is named as a candidate is believed to be back.
+/// A node stops counting as draining after this long, in case the end of its drain was missed.
 const DRAINING_FOR: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -20,7 +21,7 @@ pub(super) enum Kind {
     Move,
 }
 
-/// The last so many, oldest forgotten first.
+/// A set of bounded size that evicts its oldest item first.
 #[derive(Debug)]
 struct Recent<T> {
     order: VecDeque<T>,
@@ -33,7 +34,7 @@ impl<T: Clone + Eq + Hash> Recent<T> {
         Self { order: VecDeque::new(), known: HashSet::new(), capacity }
     }
 
-    /// False when it was there.
+    /// Inserts an item. Returns false if it was already present.
     fn insert(&mut self, item: T) -> bool {
         if !self.known.insert(item.clone()) {
             return false;
@@ -103,19 +104,19 @@ impl Memory {
         }
     }
 
-    /// Nodes that are on their way out, and so are no place to go to.
+    /// Returns the nodes that are draining and so must not be move targets.
     pub(super) fn draining_nodes(&self, now: Duration) -> BTreeSet<NodeId> {
         let fresh = |known: &&Draining| now.saturating_sub(known.since) < DRAINING_FOR;
         self.draining.iter().filter(fresh).map(|known| known.node.clone()).collect()
     }
 
-    /// The drain was cancelled or has ended: what still comes of it is late.
+    /// Records that a drain has ended or was cancelled, so that its late events are ignored.
     pub(super) fn over(&mut self, drain: &DrainId) {
         self.over.insert(drain.clone());
         self.draining.retain(|known| known.drain != *drain);
     }
 
-    /// The node is in service again.
+    /// Records that a node is back in service.
     pub(super) fn back(&mut self, node: &NodeId) {
         self.draining.retain(|known| known.node != *node);
     }

@@ -1,4 +1,4 @@
-//! Where a leg can go, and in which order it is tried.
+//! Chooses the targets for a new leg and the order in which to try them.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -6,14 +6,15 @@ use mtxfleet_wire::{Candidate, LegNotice, MoveReason, NodeId, rendezvous_score};
 
 use crate::config::Via;
 
-/// Candidates tried for one order, so that it ends within a drain's deadline even when each takes its full time.
+/// The maximum number of nodes tried per command, so that the move ends within the drain's deadline even if every
+/// attempt times out.
 const MOST_CANDIDATES: usize = 4;
 
-/// Tries of the stable URL for one order when the worker sees nothing else.
+/// The number of attempts through the stable URL per command, if the worker can reach only the load balancer.
 const STABLE_TRIES: usize = 3;
 
-/// Moves apart for one drain. Each leads to a node by chance, the one that it leaves among them: of two nodes, one worker in a million
-/// does not get away.
+/// The maximum number of [`Target::Apart`] moves per drain. Each lands on a random node, possibly the current one. With
+/// two nodes, about one worker in a million fails to move.
 pub(super) const MOVES_APART: u32 = 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,12 +25,13 @@ pub(crate) enum Target {
         rtsp: String,
     },
     StableUrl,
-    /// The same, at another node than all others who want the stream, as far as the load balancer knows how.
+    /// The stable URL, with a request that the load balancer choose a different node than for the stream's other
+    /// readers.
     Apart,
 }
 
 impl Target {
-    /// `None` when the load balancer chooses.
+    /// Returns the target node, or `None` if the load balancer chooses it.
     pub(crate) const fn node(&self) -> Option<&NodeId> {
         match self {
             Self::Node { node, .. } => Some(node),
@@ -48,11 +50,14 @@ impl std::fmt::Display for Target {
     }
 }
 
-/// Warm candidates first: they are alike for a reader, so the legs spread over them by rendezvous. Then the cold ones
-/// as the draining node ranked them, since each one more means one more pull. The stable URL last.
+/// Returns the targets for a move, in the order to try them. `moves` is the number of moves already made for this
+/// drain.
 ///
-/// When a camera changes its owner, that leads to the node that still has the stream from the old one. One that has not, asks the new
-/// owner: so the leg goes apart, again where it met the old one there, too. `moves`: for this drain so far.
+/// Warm candidates (which already have the stream) come first, spread by rendezvous hash. Cold candidates follow in the
+/// draining node's ranking, because each additional node means an additional pull. The stable URL is last.
+///
+/// When a camera changes owner, the stable URL leads to a node that still pulls from the old owner. Any other node
+/// would pull from the new owner, so the leg uses [`Target::Apart`] instead, repeatedly if necessary.
 pub(super) fn in_order(via: Via, named: &LegNotice, draining: &BTreeSet<NodeId>, moves: u32) -> VecDeque<Target> {
     let owner_only = named.reason == MoveReason::OwnerChanges;
     let by_balancer = match owner_only {
@@ -64,7 +69,7 @@ pub(super) fn in_order(via: Via, named: &LegNotice, draining: &BTreeSet<NodeId>,
     if via == Via::StableUrl {
         return by_balancer.into();
     }
-    // A camera's next owner is in service, whatever was heard of it before.
+    // A camera's next owner is in service, even if it was last seen draining.
     let usable = named.candidates.iter().filter(|candidate| owner_only || !draining.contains(&candidate.node));
     let (mut warm, cold): (Vec<&Candidate>, Vec<&Candidate>) = usable.partition(|candidate| candidate.warm);
     let score = |candidate: &Candidate| rendezvous_score(named.leg.as_str(), candidate.node.as_str(), 1.0);
@@ -74,8 +79,8 @@ pub(super) fn in_order(via: Via, named: &LegNotice, draining: &BTreeSet<NodeId>,
     nodes.chain(by_balancer).collect()
 }
 
-/// For a worker that does not reach a node by its own address: it may see the load balancer alone, and with one vain try after
-/// another a drain's deadline would pass.
+/// Moves the stable URL to the front after a node was unreachable. The worker may be able to reach only the load
+/// balancer, and trying every node would exceed the drain's deadline.
 pub(super) fn stable_url_first(left: &mut VecDeque<Target>) {
     if let Some(at) = left.iter().position(|target| *target == Target::StableUrl) {
         left.swap(0, at);

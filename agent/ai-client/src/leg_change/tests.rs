@@ -13,7 +13,7 @@ fn id<T: std::str::FromStr>(text: &str) -> T {
     text.parse().ok().expect("valid")
 }
 
-/// A machine whose legs are called 1, 2, 3 ...
+/// Drives a state machine whose legs are named 1, 2, 3 and so on.
 struct Script {
     machine: LegChange,
     events: u32,
@@ -29,7 +29,7 @@ impl Script {
         Self { machine: LegChange::new(ms(0), limits, new_id), events: 0 }
     }
 
-    /// With leg 1 delivering since time 0.
+    /// Creates a state machine in which leg 1 has been delivering since time 0.
     fn live(limits: Limits) -> Self {
         let mut script = Self::new(limits);
         assert_eq!(script.told(), ["open 1 stable URL"]);
@@ -73,7 +73,7 @@ impl Script {
         told
     }
 
-    /// With this text as the legs' part, `at` as time.
+    /// Sends a move command for `leg` at time `at`, in milliseconds.
     fn order(&mut self, at: u64, drain: &str, leg: &str, candidates: &[(&str, bool)]) -> Vec<String> {
         let legs = vec![named(leg, candidates)];
         self.event(at, EventKind::DrainMove(MoveOrder { drain: id(drain), node: id("a"), legs }))
@@ -119,7 +119,7 @@ fn a_notice_is_acknowledged_once_and_only_for_a_leg_of_ours() {
 fn an_order_moves_make_before_break() {
     let mut script = Script::live(LIMITS);
     assert_eq!(script.order(10, "d1", "1", &[("b", true)]), ["open 2 b (b:554)"]);
-    assert_eq!(script.order(11, "d1", "1", &[("b", true)]), [""; 0], "the same order under another id");
+    assert_eq!(script.order(11, "d1", "1", &[("b", true)]), [""; 0], "the same command with another ID");
     assert_eq!(script.machine.state(), State::Moving);
     assert_eq!(script.on(40, Input::Opened(&id("2"))), [""; 0]);
     assert_eq!(script.on(50, Input::Packets(&id("2"))), [""; 0], "the old leg stays until it is covered");
@@ -188,8 +188,8 @@ fn each_stage_of_a_new_leg_has_its_bound() {
     let told = script.on(40_002, Input::Tick);
     assert_eq!(told[0], "close 4");
     assert!(told[1].starts_with("failed d1 1: b (b:554): no answer"), "{told:?}");
-    assert!(told[1].contains("did not join"), "{told:?}");
-    assert_eq!(script.on(40_003, Input::Packets(&id("4"))), [""; 0], "what comes late of it does nothing");
+    assert!(told[1].contains("did not align"), "{told:?}");
+    assert_eq!(script.on(40_003, Input::Packets(&id("4"))), [""; 0], "late packets of a closed leg are ignored");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn a_cancelled_drain_is_forgotten_with_its_late_orders() {
     script.notice(1, "d1", "b", "1");
     assert_eq!(script.event(2, EventKind::DrainCancelled { drain: id("d1"), why: String::new() }), [""; 0]);
     assert_eq!(script.order(3, "d1", "1", &[("c", true)]), [""; 0]);
-    assert_eq!(script.order(4, "d2", "1", &[("b", true)]), ["open 2 b (b:554)"], "its node may be gone to again");
+    assert_eq!(script.order(4, "d2", "1", &[("b", true)]), ["open 2 b (b:554)"], "the node is a valid target again");
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn a_lost_leg_is_replaced_at_once_and_then_with_growing_waits() {
     script.on(now, Input::Opened(&id("16")));
     script.on(now, Input::Packets(&id("16")));
     assert_eq!(script.machine.state(), State::Live);
-    assert_eq!(script.ended(now + 100, "16"), [""; 0], "a leg that did not last is no reason for haste");
+    assert_eq!(script.ended(now + 100, "16"), [""; 0], "a short-lived leg does not reset the back-off");
     assert_eq!(script.machine.deadline(), Some(ms(now + 100 + 1000)));
 }
 
@@ -245,7 +245,7 @@ fn when_the_old_leg_dies_in_a_handover_the_new_one_takes_over() {
     script.order(10, "d1", "1", &[("b", true)]);
     script.on(20, Input::Opened(&id("2")));
     script.on(30, Input::Packets(&id("2")));
-    assert_eq!(script.ended(40, "1"), ["moved d1 1 to 2 at b"], "joining, and it is all there is");
+    assert_eq!(script.ended(40, "1"), ["moved d1 1 to 2 at b"], "the joining leg is the only one left");
 }
 
 #[test]
@@ -302,13 +302,13 @@ fn limits_without_end_are_no_overflow() {
 }
 
 impl Script {
-    /// An order to bridge, or to come back from a bridge.
+    /// Sends a command to bridge to a new owner, or to return from a bridge.
     fn owner(&mut self, at: u64, reason: MoveReason, leg: &str, candidates: &[(&str, bool)]) -> Vec<String> {
         let legs = vec![LegNotice { reason, ..named(leg, candidates) }];
         self.event(at, EventKind::DrainMove(MoveOrder { drain: id("d1"), node: id("a"), legs }))
     }
 
-    /// The leg that was opened takes over.
+    /// Makes the pending leg open, deliver packets and cover the current leg.
     fn takes_over(&mut self, at: u64, leg: &str) -> Vec<String> {
         assert_eq!(self.on(at, Input::Opened(&id(leg))), [""; 0]);
         assert_eq!(self.on(at, Input::Packets(&id(leg))), [""; 0]);
@@ -336,7 +336,7 @@ fn a_bridge_goes_to_the_new_owner_or_to_a_node_that_asks_it() {
     assert_eq!(silent, ["close 2", "open 3 stable URL, apart"]);
     assert_eq!(script.takes_over(30, "3"), ["close 1", "moved d1 1 to 3 at ?"]);
     assert_eq!(script.cancelled(40), [""; 0]);
-    assert_eq!(script.on(50, Input::Tick), ["open 4 stable URL"], "with all others again");
+    assert_eq!(script.on(50, Input::Tick), ["open 4 stable URL"], "the worker returns to the usual node");
 }
 
 #[test]
@@ -372,7 +372,7 @@ fn a_bridge_that_nobody_orders_back_ends_with_its_drain_or_after_a_while() {
     assert_eq!(script.cancelled(31_000), [""; 0]);
     assert_eq!(script.on(31_100, Input::Tick), ["open 3 stable URL"]);
     assert_eq!(script.refused(31_200, "3"), ["close 3"]);
-    assert_eq!(script.on(31_300, Input::Tick), [""; 0], "not at once again");
+    assert_eq!(script.on(31_300, Input::Tick), [""; 0], "the retry is delayed");
     assert_eq!(script.on(42_000, Input::Tick), ["open 4 stable URL"]);
     assert_eq!(script.takes_over(42_100, "4"), ["close 2"]);
     assert_eq!(script.on(400_000, Input::Tick), [""; 0]);
@@ -390,7 +390,7 @@ fn a_bridge_ends_when_the_cameras_were_handed_over_and_is_none_the_less_one_at_t
     assert_eq!(script.takes_over(40, "3"), ["close 2", "moved d2 2 to 3 at c"]);
     let over = EventKind::CamerasHandedOver { hand_over: id("d1"), record: None };
     assert_eq!(script.event(50, over), [""; 0]);
-    assert_eq!(script.on(60, Input::Tick), ["open 4 stable URL"], "it is at home at a distribution node");
+    assert_eq!(script.on(60, Input::Tick), ["open 4 stable URL"], "the worker returns to a distribution node");
 }
 
 #[test]
@@ -398,7 +398,7 @@ fn a_camera_comes_back_to_an_owner_that_handed_it_over_before() {
     let mut script = Script::bridged();
     assert_eq!(script.owner(30, MoveReason::OwnerChanged, "2", &[("c", true)]), ["open 3 c (c:554)"]);
     script.takes_over(40, "3");
-    // That the hand-over from `a` was over never arrived.
+    // The event that ended the handover from `a` never arrived.
     let legs = vec![LegNotice { reason: MoveReason::OwnerChanges, ..named("3", &[("a", true)]) }];
     let order = MoveOrder { drain: id("d2"), node: id("b"), legs };
     assert_eq!(script.event(50, EventKind::DrainMove(order)), ["open 4 a (a:554)"]);
@@ -415,7 +415,7 @@ fn a_camera_that_was_sent_elsewhere_is_reported_when_it_delivers_again() {
     assert_eq!(script.on(9_200, Input::Packets(&id("2"))), ["returned d1 1 as 2"]);
     assert_eq!(script.ended(20_000, "2"), ["open 3 stable URL"]);
     script.on(20_100, Input::Opened(&id("3")));
-    assert_eq!(script.on(20_200, Input::Packets(&id("3"))), ["replaced"], "that was something else");
+    assert_eq!(script.on(20_200, Input::Packets(&id("3"))), ["replaced"], "the second loss is unrelated to the drain");
 }
 
 #[test]
@@ -427,6 +427,6 @@ fn a_worker_behind_a_firewall_moves_through_the_balancer_after_one_vain_try_howe
     );
     let silent = script.on(2_500, Input::Unreachable(&id("2"), "no answer".into()));
     assert_eq!(silent, ["close 2", "open 3 stable URL"]);
-    // The nodes are still there for who reaches some of them.
+    // The remaining nodes are still tried, because some of them may be reachable.
     assert_eq!(script.refused(2_600, "3"), ["close 3", "open 4 d (d:554)"]);
 }

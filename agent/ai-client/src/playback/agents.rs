@@ -1,4 +1,5 @@
-//! What is asked of agents: `GET /v1/recordings/{stream}` says what there is, `GET /v1/playback/{stream}` gives it.
+//! The HTTP requests for recordings. `GET /v1/recordings/{stream}` lists them, and `GET /v1/playback/{stream}`
+//! downloads them.
 
 use std::time::Duration;
 
@@ -14,28 +15,33 @@ use crate::config::CheckedConfig;
 use crate::fmp4::Fmp4Error;
 use crate::segment::Index;
 
-/// For the head of an answer, and between two pieces of it, at most. Where live frames wait for it, another agent has to be asked in time.
+/// The maximum wait for response headers or for the next chunk. It must leave time to try another agent while live
+/// frames are held.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// An agent may wait for 2 s for others itself.
+/// The minimum timeout, because an agent may itself wait 2 s for other agents.
 const SHORTEST_ANSWER: Duration = Duration::from_millis(2_500);
 
-/// An agent that is busy is asked again after the time it says, and not later than this.
+/// The upper limit on a busy agent's `Retry-After` delay.
 const LONGEST_RETRY: Duration = Duration::from_secs(3);
 
-/// Of an answer that lists recordings, or the frames of one: some 100 bytes for each.
+/// The maximum size of a recording list or frame index. Each entry takes about 100 bytes.
 const LIST_BYTES: usize = 16 << 20;
 
-/// Of a span, which can be asked for by time only, what lies so long around the place is looked into: clocks are apart.
+/// How much of a span is searched on each side of the expected position. Spans can be addressed only by time, and
+/// clocks differ.
 const AROUND: Duration = Duration::from_secs(15);
 
-/// Of a span, so much is asked for at once: an agent hands out so many answers at a time, and others wait for their turn.
+/// How much of a span is requested at a time. Agents limit concurrent downloads, so short requests let other readers
+/// take turns.
 const AT_ONCE: Duration = Duration::from_secs(60);
 
-/// What was recorded so long before the place is not asked for: little beside an archive of months, and more than clocks are apart.
+/// Recordings older than this, relative to the resume position, are not listed. It exceeds any clock difference but
+/// excludes most of a large archive.
 const MARGIN: Duration = Duration::from_secs(24 * 3_600);
 
-/// Frames before the place, so that one that is missing just behind it is noticed.
+/// How far before the resume position a span request starts, so that a frame missing directly after that position is
+/// detected.
 const BEFORE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
@@ -44,42 +50,42 @@ pub(super) enum ReadError {
     Away(Url, #[source] reqwest::Error),
     #[error("{0} answered {1}: {2}")]
     Refused(Url, reqwest::StatusCode, String),
-    #[error("{0} hands out as many recordings as it may")]
+    #[error("{0} is at its limit of concurrent recording downloads")]
     Busy(Url, Duration),
     #[error("{0} did not answer in time")]
     Slow(Url),
-    #[error("{0} answered what is no list of recordings: {1}")]
+    #[error("{0} sent an invalid list of recordings: {1}")]
     Odd(Url, String),
     #[error("the recording cannot be read: {0}")]
     Fmp4(#[from] Fmp4Error),
-    #[error("the recording has no H.264 or H.265 track like the stream's")]
+    #[error("the recording has no H.264 or H.265 track that matches the stream")]
     OtherTrack,
 }
 
 impl ReadError {
-    /// Asked again, the same agent says the same.
+    /// Returns whether retrying with the same agent would fail in the same way.
     pub(super) fn is_refusal(&self) -> bool {
         matches!(self, Self::Refused(_, status, _) if matches!(status.as_u16(), 400 | 401 | 403 | 405))
             || matches!(self, Self::OtherTrack)
     }
 
-    /// It says something of the recording, and not of the way to it.
+    /// Returns whether the error concerns the recording itself rather than the connection.
     pub(super) const fn is_of_recording(&self) -> bool {
         matches!(self, Self::Refused(..) | Self::Fmp4(_) | Self::OtherTrack)
     }
 
-    /// There is nothing at that time yet, or no more.
+    /// Returns whether the recording does not exist yet or no longer exists.
     pub(super) fn is_nothing(&self) -> bool {
         matches!(self, Self::Refused(_, reqwest::StatusCode::NOT_FOUND, _))
     }
 }
 
-/// An answer as it comes.
+/// A streaming response from an agent.
 pub(super) struct Answer {
     agent: Url,
     response: reqwest::Response,
     within: Duration,
-    /// What a span's times count from, by the node's clock.
+    /// The origin of a span's timestamps, by the recording node's clock.
     pub began: Duration,
 }
 
@@ -103,22 +109,23 @@ impl Answer {
     }
 }
 
-/// By their places in `settings`, which name one at least where recordings are read.
+/// A client for the configured agents, which are addressed by their index in `settings`. There is always at least one.
 pub(super) struct Agents {
     http: reqwest::Client,
     pub settings: CheckedConfig,
-    /// Nothing is wanted of before. It stays the same: MediaMTX has a span that began earlier begin there, and by that it is known.
+    /// The start of the range to list. It must stay constant, because MediaMTX clips earlier spans to this time and a
+    /// span is identified by its start.
     since: UnixMillis,
 }
 
 impl Agents {
-    /// `place` is when the frame was taken that the first wanted one follows.
+    /// `place` is the capture time of the last frame before the gap.
     pub(super) fn new(settings: &CheckedConfig, http: reqwest::Client, place: Duration) -> Self {
         let since = UnixMillis(millis(place.saturating_sub(MARGIN)));
         Self { http, settings: settings.clone(), since }
     }
 
-    /// The first that takes a connection becomes the first to be asked: each machine that is gone would cost seconds.
+    /// Moves the first agent that accepts a connection to the front, because each dead agent would cost seconds.
     pub(super) async fn prefer_reachable(&mut self) {
         let agents = &mut self.settings.agents;
         let connect = |agent: &Url| {
@@ -134,13 +141,13 @@ impl Agents {
         }
     }
 
-    /// What lies around a time. How long ago that is counts, so that no clock has to agree with another.
+    /// Lists the recordings around the time `ago` before now. The time is relative so that clocks need not agree.
     pub(super) async fn list(&self, agent: usize, ago: Duration) -> Result<RecordingsView, ReadError> {
         let query = [("start", self.since.to_rfc3339()), ("ago", ago.as_secs().to_string())];
         self.get(agent, "recordings", &query).await?.json().await
     }
 
-    /// The frames of a segment that lie around a time. Earlier agents give all of them.
+    /// Fetches the index of a segment's frames around `time`. Older agents return the whole index.
     pub(super) async fn index(
         &self,
         agent: usize,
@@ -158,15 +165,15 @@ impl Agents {
         self.get(agent, "playback", &query).await?.json().await
     }
 
-    /// A span around a time.
+    /// Downloads the part of a span around `time`.
     pub(super) async fn around(&self, agent: usize, piece: &Piece, time: Duration) -> Result<Answer, ReadError> {
-        // Rounded down, it would lie before the span, where MediaMTX finds the end of the one before, and so nothing.
+        // The start was rounded down and may lie just before the span, where MediaMTX would return nothing.
         let inside = piece.start + Duration::from_millis(1);
         let start = time.saturating_sub(AROUND).max(inside);
         self.span(agent, piece, start, time.saturating_sub(start) + AROUND).await
     }
 
-    /// What follows.
+    /// Downloads the recording from `cursor` onwards.
     pub(super) async fn follow(&self, cursor: &Cursor) -> Result<Answer, ReadError> {
         let (agent, piece) = (cursor.agent, &cursor.piece);
         let Some((run, number)) = &piece.segment else {

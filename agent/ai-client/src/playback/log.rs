@@ -1,14 +1,14 @@
-//! What is read next, and through which agent. Pure.
+//! Decides which part of which recording to read next, and through which agent. It does no I/O.
 //!
 //! ```text
-//!   Search   agents are asked for what there is, and every piece of it is looked into, until one has frames in common with
-//!     |      those handed over last; where none has, the next one behind the hole is taken
-//!   Read     from there on to the end of the run, and again while it grows
+//!   Search   list the recordings and probe their pieces until one shares frames with the last delivered
+//!     |      frames; if none does, take the first piece after the gap
+//!   Read     read from there to the end of the run, and poll while the run grows
 //!     |
-//!   Rest     there is nothing more for now; at times it is searched again, since it may go on elsewhere
+//!   Rest     nothing more is available; search again periodically, because recording may continue elsewhere
 //! ```
-//! Run, segment and place in the file say what follows what. A clock says which pieces are looked into, and what lies behind a
-//! hole, where no piece has anything in common.
+//! The run, segment number and file offset determine the order of frames. Clocks only choose which pieces to probe, and
+//! which piece follows a gap when no piece has matching frames.
 
 mod reading;
 
@@ -22,64 +22,70 @@ use crate::resume::alignment::{Clocks, Mark, offset};
 use crate::resume::{Entry, HandedOver, Need, ROUNDING, TAIL, repeating, shifted, zero};
 use reading::Reading;
 
-/// Rests before it is searched again: half a second.
+/// The number of rests between searches, which is about half a second.
 const RESTS: u32 = 4;
 
-/// Pieces that one search looks into, the nearest first: a quarter of an hour, as a rule. An archive may have tens of thousands.
+/// The maximum number of pieces probed per search, nearest first. This usually covers a quarter of an hour. An archive
+/// may have tens of thousands.
 const LOOKS: usize = 32;
 
-/// Without a frame for so long, another node's recording is taken for what follows: a part that is late would be there.
+/// After this long without a new frame, another node's recording is accepted as the continuation. A delayed write would
+/// have appeared by then.
 const OVER_AFTER: Duration = Duration::from_secs(1);
 
-/// Pictures that are remembered for having come more than once.
+/// The maximum number of repeated content hashes to remember.
 const MOST_REPEATING: usize = 1 << 16;
 
-/// A camera whose node dies is at another one by then. Who read it live lacks nothing that the dead one had written.
+/// The time a camera needs to reach another node after its node dies. If the next recording starts within this time,
+/// the dead node has nothing that a live reader missed.
 const CHANGES_WITHIN: Duration = Duration::from_secs(3);
 
-/// Times of a run go with the camera's clock. Where that is off by more, MediaMTX begins another run.
+/// The maximum drift within a run, whose timestamps follow the camera's clock. MediaMTX starts a new run if the drift
+/// is larger.
 const DRIFT: Duration = Duration::from_secs(5);
 
-/// A camera that was not pulled anew counts its time on from run to run, which may be off by this from the node's clock, and by half.
+/// The tolerance, in seconds, for deciding that a camera's timestamps continued from one run to the next. Half of the
+/// elapsed time is added to it.
 const CLOCKS_APART: f64 = 2.0 * DRIFT.as_secs() as f64;
 
-/// Why something was not answered.
+/// The reason why a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadFailure {
-    /// The agent has no room just now.
+    /// The agent is at its download limit.
     Busy,
-    /// The agent could not be reached, or broke off.
+    /// The agent was unreachable or the connection broke.
     Way,
-    /// No answer came: the agent hangs, or the node whose recording it is.
+    /// The request timed out, because the agent or the recording node is not responding.
     Slow,
-    /// It says that it cannot give this, or that this is there no more.
+    /// The agent cannot serve this recording. `Gone` means that the recording no longer exists.
     Recording,
     Gone,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// What there is, from this agent.
+    /// List the recordings through this agent.
     List(usize),
-    /// The frames of a piece, from this agent.
+    /// Fetch the frame index of a piece through this agent.
     Look(usize, Piece),
-    /// What follows; the entry comes once for each place that is entered.
+    /// Read from the cursor onwards. The entry is present only on the first read at a new position.
     Read(Cursor, Option<Entry>),
-    /// There is nothing more for now.
+    /// Nothing more is available for now.
     Rest,
 }
 
-/// A piece that may have what is needed.
+/// A piece that may contain the missing frames.
 #[derive(Debug)]
 struct Candidate {
     agent: usize,
     piece: Piece,
-    /// Agents that were asked for its frames.
+    /// The number of agents that failed to provide the piece's index.
     tries: usize,
-    /// One of them had no room for that.
+    /// True if one of those agents was busy.
     waits: bool,
     looked: bool,
-    /// Where it would be entered behind a hole, and the frame that was sought when this was found.
+    /// The cursor and first frame for entering this piece after a gap. `sought` is the frame that was being searched
+    /// for when this was computed.
     behind: Option<(Cursor, PieceFrame)>,
     sought: Option<HandedOver>,
 }
@@ -95,28 +101,29 @@ enum Turn {
 pub(crate) struct Log {
     agents: usize,
     clock_rate: u32,
-    /// How long nodes that do not answer are waited for before what lies behind a hole is read.
+    /// How long to wait for unresponsive nodes before skipping a gap.
     patience: Duration,
     need: Need,
     turn: Turn,
     unasked: VecDeque<usize>,
-    /// The agent that this search asked first.
+    /// The agent that the current search queried first.
     first: usize,
     candidates: Vec<Candidate>,
-    /// Nodes that one agent does not reach, and those whose recordings some agent has told, in this search.
+    /// The nodes that some agent could not reach in this search. `responsive` holds the nodes whose recordings some
+    /// agent listed.
     silent: BTreeSet<NodeId>,
     heard: BTreeSet<NodeId>,
-    /// Pictures that came more than once, as of a scene that stands still.
+    /// The content hashes that occurred more than once, as in a static scene.
     repeating: HashSet<u64>,
     reading: Option<Reading>,
     failures: usize,
     rests: u32,
-    /// Since a frame last came, or live frames began to wait.
+    /// The number of searches since the last new frame, or since live frames began to wait.
     searches: u32,
-    /// In this search, and since when.
+    /// The number of probes in the current search. `probing_since` is the time of the first.
     looks: usize,
     looking: Duration,
-    /// When a frame last came.
+    /// The arrival time of the last new frame.
     progress: Duration,
 }
 
@@ -146,16 +153,16 @@ impl Log {
         log
     }
 
-    /// What is needed by now.
+    /// Updates the description of the missing frames.
     pub(crate) fn needs(&mut self, need: Need, now: Duration) {
         let before = std::mem::replace(&mut self.need, need);
         if before.filling != self.need.filling {
             (self.reading, self.progress, self.searches) = (None, now, 0);
-            // The new place may lie in a piece that was looked into for the old one.
+            // The new position may lie in a piece that was already probed for the old position.
             self.candidates.iter_mut().for_each(|known| (known.looked, known.tries, known.behind) = (false, 0, None));
             self.search();
         } else if self.need.waits && !before.waits && now.saturating_sub(self.progress) >= OVER_AFTER {
-            // The camera is back, maybe elsewhere: everybody is asked next.
+            // The camera is back, possibly on another node, so query all agents next.
             (self.searches, self.rests) = (0, RESTS - 1);
         }
     }
@@ -165,9 +172,10 @@ impl Log {
             match (self.turn, &mut self.reading) {
                 (Turn::Search, reading) => {
                     let may_look = match reading {
-                        // What is read is read to its end first, unless that hangs.
+                        // Finish the current recording before probing others, unless it is stalled.
                         Some(reading) => reading.has_ended || reading.hangs,
-                        // A piece that has begun since the last list is nearer than those that there was no time for.
+                        // Refresh the list first. A newly started piece is nearer than those left over from the last
+                        // search.
                         None => self.unasked.front() != Some(&self.first),
                     };
                     if self.looks == 0 {
@@ -205,22 +213,23 @@ impl Log {
         }
     }
 
-    /// By the clocks, when the frame was taken that the next one is to follow.
+    /// Returns the capture time of the last frame before the gap.
     pub(crate) fn place(&self) -> Duration {
         self.need.tail.last().map_or(Duration::ZERO, |last| last.wall)
     }
 
-    /// Whether something is read: then a rest means that it has no more.
+    /// Returns whether a recording is being read. If so, a rest means that its end was reached.
     pub(crate) const fn is_reading(&self) -> bool {
         self.reading.is_some()
     }
 
-    /// No agent knows of any recording.
+    /// Returns whether no agent has listed any recording.
     pub(crate) fn knows_none(&self) -> bool {
         self.candidates.is_empty()
     }
 
-    /// Nor of a node that may have one, and all were asked.
+    /// Returns whether there is definitely no recording: all agents were queried, none listed any, and no node was
+    /// unreachable.
     pub(crate) fn is_sure_of_none(&self, now: Duration) -> bool {
         self.knows_none()
             && self.silent.is_empty()
@@ -228,7 +237,8 @@ impl Log {
             && now.saturating_sub(self.progress) >= OVER_AFTER
     }
 
-    /// Asks anew: the agent that had it each time, and the others ever more seldom.
+    /// Starts a new search. The agent that had the recording is queried every time, and the others at exponentially
+    /// growing intervals.
     fn search(&mut self) {
         self.searches += 1;
         let told = || self.candidates.first().map(|known| known.agent);
@@ -243,7 +253,7 @@ impl Log {
         self.look_again();
     }
 
-    /// What is written yet may have more by now, and what lies behind another place may have the next one.
+    /// Marks pieces for another probe if they failed, may have grown, or were probed for a different position.
     fn look_again(&mut self) {
         (self.turn, self.looks) = (Turn::Search, 0);
         let sought = self.need.tail.last().copied();
@@ -257,7 +267,7 @@ impl Log {
         }
     }
 
-    /// The next piece to look into: by the clocks, the one that is nearest to the frame handed over last.
+    /// Returns the unprobed piece that is closest in time to the last delivered frame.
     fn nearest(&mut self) -> Option<&mut Candidate> {
         let last = self.need.tail.last()?.wall;
         let successor = self.successor().map(|successor| successor.piece.start);
@@ -265,7 +275,7 @@ impl Log {
         let open = self.candidates.iter_mut().filter(|known| {
             let may_follow = reading.is_none_or(|piece| match known.piece.node == piece.node {
                 true => !known.piece.is_same_run(piece) && successor == Some(known.piece.start),
-                // What had ended before this one began has nothing that follows.
+                // A piece that ended before the current piece began cannot continue it.
                 false => known.piece.end.is_none_or(|end| known.piece.here(end) > piece.here(piece.start)),
             });
             !known.looked && may_follow
@@ -273,8 +283,8 @@ impl Log {
         open.min_by_key(|known| (known.piece.distance(last), std::cmp::Reverse(known.piece.start)))
     }
 
-    /// The next run of the node whose recording is read, but for those without a frame. A node records a camera once at a
-    /// time: where there is one, what came before is over.
+    /// Returns the next non-empty run on the node being read. A node records a camera only once at a time, so a later
+    /// run means that the current run has ended.
     fn successor(&self) -> Option<&Candidate> {
         let piece = &self.reading.as_ref()?.cursor.piece;
         let later = self.candidates.iter().filter(|known| {
@@ -287,7 +297,7 @@ impl Log {
         later.min_by_key(|known| known.piece.start)
     }
 
-    /// What an agent has listed, which was asked at this time of this machine, and answered at that.
+    /// Merges an agent's list of recordings. `asked` and `came` are the local times of the request and the response.
     pub(crate) fn listed(&mut self, agent: usize, view: &RecordingsView, asked: Duration, came: Duration) {
         self.silent.extend(view.unanswered.iter().map(|unanswered| unanswered.node.clone()));
         let pieces = Piece::all(view, asked, came);
@@ -305,13 +315,13 @@ impl Log {
                 std::mem::swap(known, candidate);
             }
         }
-        // What this view does not list of a node that answered is gone, or far away.
+        // If a node responded, its unlisted pieces were deleted or are far from the position.
         before.retain(|known| !heard.contains(&known.piece.node));
         self.candidates.append(&mut before);
         self.heard.extend(heard);
     }
 
-    /// The frames of a piece, as far as it has got.
+    /// Handles a piece's frame index, and starts reading the piece if it matches the last delivered frames.
     pub(crate) fn looked(&mut self, agent: usize, piece: &Piece, seen: &[PieceFrame]) {
         let tail = &self.need.tail;
         let Some(last) = tail.last() else { return };
@@ -331,7 +341,7 @@ impl Log {
             repeating(theirs.iter().map(|mark| mark.hash)).into_iter().chain(self.need.repeating.iter().copied()),
         );
         let found = offset(&ours, &theirs, clocks, rounding).filter(|found| clocks.agree(*found)).or_else(|| {
-            // Against the clocks only pictures count that came once in all that is known.
+            // A match that contradicts the clocks may rely only on frames with unique content.
             let once = |marks: &[Mark]| -> Vec<Mark> {
                 marks.iter().filter(|mark| !self.repeating.contains(&mark.hash)).copied().collect()
             };
@@ -344,11 +354,13 @@ impl Log {
             let known = |seen: &PieceFrame| tail.iter().rev().find(|known| same(seen, known));
             seen.iter().enumerate().rev().find_map(|(at, seen)| Some((at, found.ticks, known(seen)?.wall)))
         });
-        // A camera that plays a clip again and again has the same frames in old pieces. Where clocks agree they tell these apart.
+        // A camera that loops a clip has identical frames in old pieces. If the clocks agree, use them to reject those
+        // matches.
         let found = found.filter(|(at, _, wall)| seen[*at].wall + 2 * DRIFT >= *wall || !self.clocks_agree());
         let Some((at, ticks, wall)) = found else {
             let there = piece.there(last.wall);
-            // Of a run that began behind the one that is read, whose times may have passed its beginning, all is new.
+            // If this run began after the current run, all its frames are new, even if the current run's timestamps
+            // overlap its start.
             let precedes = |reading: &Reading| {
                 let before = &reading.cursor.piece;
                 !before.is_same_run(piece)
@@ -366,12 +378,12 @@ impl Log {
             return;
         };
         if self.reading.is_some() && at + 1 == seen.len() {
-            // It has got no further than the one that is read.
+            // This piece has no frames beyond the recording being read.
             return;
         }
         let begin = match self.need.fresh_decoder {
             true => seen[..=at].iter().rposition(|seen| seen.keyframe).unwrap_or(0),
-            // So that a frame that is missing just behind the place is noticed.
+            // Start slightly earlier, so that a frame missing directly after the position is detected.
             false => at.saturating_sub(2),
         };
         let clock_ahead = seen[at].wall.as_millis() as i64 - wall.as_millis() as i64;
@@ -381,13 +393,14 @@ impl Log {
         self.enter(Cursor::new(agent, piece, seen, begin, at + 1), entry, Some(last));
     }
 
-    /// Those of this machine and of all nodes that have recordings. Of a checkpoint's nothing is known.
+    /// Returns whether this machine's clock agrees with those of all recording nodes. Always false when resuming from a
+    /// checkpoint, whose clock is unknown.
     fn clocks_agree(&self) -> bool {
         let agrees = |ahead: i64| Duration::from_millis(ahead.unsigned_abs()) < DRIFT;
         !self.need.fresh_decoder && self.candidates.iter().all(|known| known.piece.ahead.is_some_and(agrees))
     }
 
-    /// When the run began that a piece is of, as far as it is listed, by this machine's clock.
+    /// Returns the earliest listed start of the piece's run, by this machine's clock.
     fn run_start(&self, piece: &Piece) -> Duration {
         let of_run = self.candidates.iter().map(|known| &known.piece).filter(|known| known.is_same_run(piece));
         piece.here(of_run.map(|known| known.start).fold(piece.start, Duration::min))
@@ -396,11 +409,12 @@ impl Log {
     fn enter(&mut self, cursor: Cursor, entry: Entry, last: Option<(i64, Duration)>) {
         self.reading = Some(Reading::new(cursor, entry, last));
         (self.turn, self.rests, self.searches, self.failures) = (Turn::Read, 0, 0, 0);
-        // By the clock of its node, other frames may lie behind it now.
+        // The new node's clock may change which frames count as after the gap, so probe again.
         self.candidates.iter_mut().for_each(|known| known.sought = None);
     }
 
-    /// Takes what follows by the clocks, once it is sure that nothing else does.
+    /// Skips a gap by entering the next piece in time, once no piece can still fill the gap. Returns whether a piece
+    /// was entered.
     fn enter_behind_hole(&mut self, now: Duration) -> bool {
         let before = self.reading.as_ref();
         if before.is_some_and(|reading| !reading.has_ended) {
@@ -415,10 +429,10 @@ impl Log {
         let Some((cursor, first)) = next else { return false };
         let before = before.filter(|reading| reading.cursor.piece.node == cursor.piece.node);
         let is_short = cursor.piece.here(first.wall) <= self.place() + CHANGES_WITHIN;
-        // What no agent could show may have what is needed, and is looked into again.
+        // A piece that no agent could index may contain the missing frames, and will be probed again.
         let is_unseen = |known: &Candidate| known.tries >= self.agents && known.piece.start < cursor.piece.start;
         let patience = match before {
-            // It has its successor.
+            // The same node has started a later run, so there is nothing to wait for.
             Some(_) if !self.candidates.iter().any(is_unseen) => Duration::ZERO,
             Some(_) => OVER_AFTER,
             None if is_short || self.silent.is_subset(&self.heard) => OVER_AFTER,
@@ -428,7 +442,8 @@ impl Log {
             return false;
         }
         let clock_ahead = match (before.map(|reading| reading.entry.clock_ahead), cursor.piece.ahead) {
-            // Times of the run before went with the camera's clock; those of live frames are by this machine's, or by the node's.
+            // The previous run's times followed the camera's clock, whereas live frames use this machine's or the
+            // node's clock.
             (Some(seen), Some(told)) => {
                 let nearest = if seen.abs_diff(told) < seen.unsigned_abs() { told } else { 0 };
                 if seen.abs_diff(nearest) <= DRIFT.as_millis() as u64 { nearest } else { seen }
@@ -436,7 +451,7 @@ impl Log {
             (seen, told) => seen.or(told).unwrap_or(0),
         };
         let rate = f64::from(self.clock_rate);
-        // The camera may have counted on.
+        // The camera's timestamps may have continued across the two runs.
         let counted_on = before.and_then(|reading| {
             let (ticks, wall) = reading.last?;
             let by_camera = (first.mark.time - ticks) as f64 / rate;
@@ -447,7 +462,7 @@ impl Log {
         let offset = counted_on.unwrap_or_else(|| {
             let zero = zero(self.need.tail.iter().map(|known| (known.time, known.wall)), rate);
             let time = zero + (shifted(first.wall, -clock_ahead).as_secs_f64() * rate) as i64;
-            // Some stamps are hours off.
+            // Ignore timestamps that are hours off.
             let is_sane =
                 |known: &&HandedOver| known.time <= time + i64::from(self.clock_rate) * DRIFT.as_secs() as i64 * 2;
             let last = self.need.tail.iter().filter(is_sane).map(|known| known.time).max();
@@ -460,7 +475,7 @@ impl Log {
         true
     }
 
-    /// A frame came that lies behind the place.
+    /// Records a new frame that was read from the recording.
     pub(crate) fn passed(&mut self, mark: Mark, wall: Duration) {
         let Some(reading) = &mut self.reading else { return };
         reading.passed(mark, wall);
@@ -470,7 +485,7 @@ impl Log {
         tail.drain(..tail.len().saturating_sub(TAIL));
     }
 
-    /// What was asked for has come, as a whole or in part; it is read on at `cursor`.
+    /// Records a complete or partial download. Reading continues at `cursor`.
     pub(crate) fn read(&mut self, cursor: Cursor, now: Duration, is_whole: bool) {
         let Some(reading) = &mut self.reading else { return };
         let has_frames = reading.answered(cursor, is_whole);
@@ -489,8 +504,8 @@ impl Log {
         }
     }
 
-    /// What was asked last was not answered: another agent may reach what this one does not. True: nobody else shows this piece, which is
-    /// asked for again after a pause.
+    /// Records a failed request and moves on to the next agent. Returns true if no agent could index the piece and one
+    /// was busy, in which case the caller should pause before retrying.
     pub(crate) fn failed(&mut self, ask: &Ask, failure: ReadFailure) -> bool {
         let is_busy = failure == ReadFailure::Busy;
         match (ask, &mut self.reading) {
@@ -516,12 +531,12 @@ impl Log {
                 reading.failed(failure, self.agents);
                 self.failures += 1;
                 if failure == ReadFailure::Slow {
-                    // Its camera may be at another node by now. To ask every agent would take as long each time.
+                    // The camera may have moved to another node. Query only one agent, because each could time out.
                     self.search();
                     self.unasked.truncate(1);
                 } else if self.failures.is_multiple_of(self.agents) {
                     self.turn = Turn::Rest;
-                    // It is searched next, unless there will be room.
+                    // Search again after this rest, unless the agents were only busy.
                     self.rests = if is_busy { 0 } else { RESTS - 1 };
                 }
             }

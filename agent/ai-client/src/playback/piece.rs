@@ -1,4 +1,5 @@
-//! Pieces of recordings: segments, where agents read the files, and spans, where they know no more than times. Pure.
+//! Describes the pieces that a recording consists of. A piece is a segment file if the agent can read the files, and
+//! otherwise a time span. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,47 +9,47 @@ use mtxfleet_wire::{NodeId, RecordingsView, UnixMillis};
 use crate::resume::alignment::Mark;
 use crate::resume::shifted;
 
-/// A file that began so long ago is written no more: MediaMTX's longest by default last an hour.
+/// A file that started this long ago is assumed to be complete. By default, MediaMTX segments last one hour at most.
 const LONGEST: Duration = Duration::from_secs(2 * 3_600);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Piece {
     pub node: NodeId,
-    /// When it began, by the node's clock.
+    /// The start time, by the node's clock.
     pub start: Duration,
-    /// By when it is over; `None` for one that may be written yet.
+    /// The latest possible end time, or `None` if the piece may still be growing.
     pub end: Option<Duration>,
     /// Run and number of a segment; `None` for a span.
     pub segment: Option<(String, u64)>,
-    /// By how many milliseconds the node's clock is ahead of this machine's, where an agent says it.
+    /// How many milliseconds the node's clock is ahead of this machine's, if known.
     pub ahead: Option<i64>,
 }
 
-/// A frame of a piece, as looking into it shows.
+/// One entry in a piece's frame index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PieceFrame {
     pub mark: Mark,
     pub keyframe: bool,
-    /// By the node's clock.
+    /// The capture time, by the node's clock.
     pub wall: Duration,
-    /// Where its part begins in the segment's file.
+    /// The offset of the frame's fragment in the segment file.
     pub at: u64,
 }
 
-/// From where on a piece is read.
+/// The position from which a piece is read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cursor {
     pub agent: usize,
     pub piece: Piece,
-    /// Of a segment: from this byte of its file on, and so many frames from there lie before the place.
+    /// For a segment, the file offset to start at. The first `lead` frames from there were already delivered.
     pub from: u64,
     pub lead: usize,
-    /// Of a span: what was taken up to then, by the node's clock, lies before the place.
+    /// For a span, the capture time (by the node's clock) up to which frames were already delivered.
     pub after: Duration,
 }
 
 impl Piece {
-    /// What a view lists, which was asked for and came at these times of this machine.
+    /// Returns the pieces that `view` lists. `asked` and `came` are the local times of the request and the response.
     pub(crate) fn all(view: &RecordingsView, asked: Duration, came: Duration) -> Vec<Self> {
         let time = |time: UnixMillis| Duration::from_millis(time.0);
         let clocks: BTreeMap<&NodeId, Duration> =
@@ -85,17 +86,17 @@ impl Piece {
         segments.chain(spans).collect()
     }
 
-    /// A time of the node's clock, by this machine's.
+    /// Converts a time from the node's clock to this machine's clock.
     pub(crate) fn here(&self, time: Duration) -> Duration {
         shifted(time, -self.ahead.unwrap_or(0))
     }
 
-    /// And the other way round.
+    /// Converts a time from this machine's clock to the node's clock.
     pub(crate) fn there(&self, time: Duration) -> Duration {
         shifted(time, self.ahead.unwrap_or(0))
     }
 
-    /// What tells it from others, however far it has got.
+    /// Returns a key that identifies the piece and does not change as the piece grows.
     pub(crate) fn id(&self) -> (&NodeId, Option<&(String, u64)>, Option<Duration>) {
         (&self.node, self.segment.as_ref(), self.segment.is_none().then_some(self.start))
     }
@@ -104,7 +105,7 @@ impl Piece {
         self.id() == other.id()
     }
 
-    /// Nothing is missing between the two.
+    /// Returns whether both pieces belong to the same gapless recording run.
     pub(crate) fn is_same_run(&self, other: &Self) -> bool {
         self.node == other.node
             && match (&self.segment, &other.segment) {
@@ -114,7 +115,7 @@ impl Piece {
             }
     }
 
-    /// How far it is from a time of this machine, by the clocks.
+    /// Returns the distance between the piece and a local time, or zero if the piece contains that time.
     pub(crate) fn distance(&self, time: Duration) -> Duration {
         let time = self.there(time);
         match self.end {
@@ -125,14 +126,16 @@ impl Piece {
     }
 }
 
-/// By as little as the time that the answer took leaves open.
+/// Returns the smallest clock offset, in milliseconds, that is consistent with the node reporting `now` between `asked`
+/// and `came`.
 fn surely_ahead(now: Duration, asked: Duration, came: Duration) -> i64 {
     let since = |time: Duration| now.as_millis() as i64 - time.as_millis() as i64;
     since(came).max(0) + since(asked).min(0)
 }
 
 impl Cursor {
-    /// What comes from the part of frame `begin` on, of which frame `next` is the first behind the place.
+    /// Creates a cursor at the fragment that contains frame `begin`. Frame `next` is the first frame that has not been
+    /// delivered yet.
     pub(crate) fn new(agent: usize, piece: &Piece, seen: &[PieceFrame], begin: usize, next: usize) -> Self {
         let from = seen.get(begin).map_or(0, |seen| seen.at);
         let first = seen.iter().position(|seen| seen.at == from).unwrap_or(0);
@@ -175,7 +178,7 @@ mod tests {
         assert_eq!(Cursor::new(0, &pieces[0], &[], 0, 0).after, Duration::ZERO);
     }
 
-    /// Compared with each other one by one they would take minutes.
+    /// A quadratic algorithm would take minutes.
     #[test]
     fn a_hundred_thousand_segments_are_listed_in_a_moment() {
         let node = |number: u64| NodeId::new(format!("i{number}")).expect("valid");
@@ -198,7 +201,7 @@ mod tests {
         assert!(began.elapsed() < Duration::from_secs(20), "it took {:?}", began.elapsed());
         assert_eq!(pieces.len(), 100_000, "the span's node has segments");
         let lasts = |piece: &Piece| piece.end.map(|end| (end - piece.start).as_secs());
-        assert_eq!(pieces[..2].iter().map(lasts).collect::<Vec<_>>(), [None, None], "they may be written yet");
+        assert_eq!(pieces[..2].iter().map(lasts).collect::<Vec<_>>(), [None, None], "the newest segments may still grow");
         assert!(pieces[2..].iter().all(|piece| lasts(piece) == Some(30)));
     }
 }

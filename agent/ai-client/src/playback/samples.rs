@@ -1,4 +1,4 @@
-//! The frames of an answer, with times of their own. Pure.
+//! Parses a playback response into samples with consistent timestamps. It does no I/O.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,9 +10,10 @@ use crate::fmp4::{Fmp4Error, Parser, Sample};
 #[derive(Debug, Default)]
 pub(super) struct Samples {
     parser: Parser,
-    /// The time that a span was asked for, by the node's clock; `None` for a segment.
+    /// The requested start time of a span, by the node's clock. `None` for a segment.
     span: Option<Duration>,
-    /// MediaMTX begins a span at the keyframe before the time that was asked for, and gives what precedes that no times.
+    /// Pre-roll samples. MediaMTX starts a span at the keyframe before the requested time, and sends these samples
+    /// without times.
     untimed: Vec<Sample>,
     ready: VecDeque<Sample>,
 }
@@ -22,7 +23,7 @@ impl Samples {
         Self { span: Some(began), ..Self::default() }
     }
 
-    /// Of the segment that has this number, from a place of its file on; of one that follows it, from its beginning.
+    /// Creates a parser for segment `number` from file offset `from`. A later segment is parsed from its beginning.
     pub(super) fn of_segment(number: u64, from: u64) -> Self {
         Self { parser: Parser::resuming(number, from), ..Self::default() }
     }
@@ -35,20 +36,22 @@ impl Samples {
         &self.parser
     }
 
-    /// What a span's times count from: the time that was asked for, but where the answer says another, as the archive's do.
+    /// Returns the origin of a span's timestamps. This is the requested time, unless the response states another, as
+    /// the archive does.
     fn began(&self) -> Option<Duration> {
         let asked = self.span?;
         let own = self.parser.segment().and_then(|own| u64::try_from(own.ntp).ok());
         Some(own.map_or(asked, Duration::from_nanos))
     }
 
-    /// What lies between the line of the recording and the answer's times: those of a span begin anew in each answer.
+    /// Returns the offset in ticks from this response's timestamps to the recording's timeline. A span's timestamps
+    /// restart in each response.
     pub(super) fn zero(&self, clock_rate: u32) -> i64 {
         let began = self.began().unwrap_or_default().as_nanos() * u128::from(clock_rate) / 1_000_000_000;
         i64::try_from(began).unwrap_or_default()
     }
 
-    /// When a frame was taken, by the node's clock.
+    /// Returns a sample's capture time, by the node's clock.
     pub(super) fn wall(&self, sample: &Sample, timescale: u32) -> Duration {
         match (self.began(), self.parser.segment()) {
             (None, Some(segment)) => segment.wall(sample.dts, timescale),
@@ -60,7 +63,7 @@ impl Samples {
         }
     }
 
-    /// What has no time comes one frame after the other before the first that has.
+    /// Returns the next sample. Pre-roll samples are spaced one frame apart, counting back from the first timed sample.
     pub(super) fn next(&mut self) -> Option<Sample> {
         loop {
             if let Some(ready) = self.ready.pop_front() {
@@ -101,8 +104,8 @@ mod tests {
     #[test]
     fn a_frame_of_a_span_has_one_place_whatever_time_was_asked_for() {
         let asked_at = |ms: u64| Samples::of_span(Duration::from_millis(1_797_770_051_573 + ms)).zero(90_000);
-        // 15 s into one answer, and 0.2 s into the next.
+        // The same frame is 15 s into the first response and 0.2 s into the second.
         assert_eq!(asked_at(0) + 15 * 90_000, asked_at(14_800) + 18_000);
-        assert_eq!(Samples::of_segment(3, 100).zero(90_000), 0, "it has times of its own");
+        assert_eq!(Samples::of_segment(3, 100).zero(90_000), 0, "a segment has its own timeline");
     }
 }

@@ -7,17 +7,17 @@ use super::*;
 use crate::config::StreamConfig;
 use crate::resume::HandedOver;
 
-/// Nobody has the stream, but for a node that is dead and may.
+/// A list with no recordings and one dead node that may have some.
 const LISTED: &str = r#"{"stream":"cam1","spans":[],"unanswered":[{"node":"i1","why":"it is dead"}]}"#;
 
 #[tokio::test]
 async fn agents_are_asked_for_what_lies_around_the_place_and_the_dead_are_not_waited_for_a_second_time() {
-    // Another part of the process may have installed it.
+    // Another test may already have installed the provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let asked = Arc::<Mutex<String>>::default();
     let noted = Arc::clone(&asked);
     let list = get(move |RawQuery(query): RawQuery| {
-        *noted.lock().expect("nobody panics") = query.unwrap_or_default();
+        *noted.lock().expect("not poisoned") = query.unwrap_or_default();
         std::future::ready(LISTED)
     });
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
@@ -34,7 +34,7 @@ async fn agents_are_asked_for_what_lies_around_the_place_and_the_dead_are_not_wa
         let is_given_up = matches!(event, Some(Event::Nothing(_)));
         assert!(is_given_up == in_vain && (in_vain || matches!(event, Some(Event::Unknown(_)))), "{event:?}");
     }
-    let asked = asked.lock().expect("nobody panics").clone();
+    let asked = asked.lock().expect("not poisoned").clone();
     let value = |name: &str| asked.split('&').find_map(|pair| pair.strip_prefix(name)).map(str::to_owned);
     let ago: Option<u64> = value("ago=").and_then(|seconds| seconds.parse().ok());
     assert!(ago.is_some_and(|ago| (90..120).contains(&ago)) && value("start=").is_some(), "{asked}");
@@ -42,12 +42,12 @@ async fn agents_are_asked_for_what_lies_around_the_place_and_the_dead_are_not_wa
 
 #[tokio::test]
 async fn agents_whose_machines_are_gone_do_not_use_up_the_time_for_which_live_frames_wait() {
-    // Another part of the process may have installed it.
+    // Another test may already have installed the provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let gone = tokio::net::TcpSocket::new_v4().expect("a socket");
     gone.bind(([127, 0, 0, 1], 0).into()).expect("a port");
     let (address, _gone, mut waiting) = (gone.local_addr().expect("bound"), gone.listen(0), Vec::new());
-    // Once nobody else can wait there, it answers nobody.
+    // Fill the listen backlog, so that further connection attempts get no response.
     let connect = || tokio::time::timeout(Duration::from_millis(300), tokio::net::TcpStream::connect(address));
     while let Ok(connected) = connect().await {
         waiting.push(connected);
@@ -67,10 +67,10 @@ async fn agents_whose_machines_are_gone_do_not_use_up_the_time_for_which_live_fr
     tokio::time::timeout(settings.given.recording_timeout, asked.recv()).await.expect("it is asked in time");
 }
 
-/// A file may have an hour of them.
+/// A segment can hold an hour of frames, so the index request must be limited.
 #[tokio::test]
 async fn of_a_segment_the_frames_around_the_place_are_asked_for() {
-    // Another part of the process may have installed it.
+    // Another test may already have installed the provider.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let wall = Duration::from_secs(1_700_000_000);
     let listed = format!(
@@ -80,7 +80,7 @@ async fn of_a_segment_the_frames_around_the_place_are_asked_for() {
     let asked = Arc::<Mutex<String>>::default();
     let noted = Arc::clone(&asked);
     let frames = get(move |RawQuery(query): RawQuery| {
-        *noted.lock().expect("nobody panics") = query.unwrap_or_default();
+        *noted.lock().expect("not poisoned") = query.unwrap_or_default();
         std::future::ready(r#"{"frames":[]}"#)
     });
     let list = get(move || std::future::ready(listed.clone()));
@@ -95,6 +95,6 @@ async fn of_a_segment_the_frames_around_the_place_are_asked_for() {
     let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, in_vain: false };
     let mut reading = Reading::start(&settings, reqwest::Client::new(), wanted, need);
     tokio::time::timeout(Duration::from_secs(20), reading.next()).await.expect("it answers");
-    let asked = asked.lock().expect("nobody panics").replace("%3A", ":");
+    let asked = asked.lock().expect("not poisoned").replace("%3A", ":");
     assert!(asked.starts_with("start=2023-11-14T22:13:20.000Z&") && asked.contains("index=true"), "{asked}");
 }

@@ -1,38 +1,37 @@
-//! Which frames of two lists are the same, told by what is in them and by their order. Pure.
+//! Aligns two lists of frames from one camera by content and order. It does no I/O.
 //!
-//! Two lists of one camera's frames (handed over, recorded, live) count their times from different zeros. Every frame that
-//! both have votes for what lies between these. Holes, odd stamps and pictures that repeat cost votes, and no vote is
-//! needed from any one frame. Clocks decide only where content cannot: in a scene that stands still, whose pictures repeat, and
-//! where two lists have but a frame or two in common.
+//! Delivered, recorded and live frames use different timestamp origins. Each frame that appears in both lists votes for
+//! an offset between them, so gaps, bad timestamps and repeated frames only reduce the vote count. Clocks decide only
+//! when content cannot: in a static scene, or when the lists share just one or two frames.
 
 use std::collections::HashMap;
 
-/// Frames of content that came once that are proof enough; with fewer, the clocks have to agree.
+/// This many matching frames with unique content prove an offset. With fewer, the clocks must also agree.
 const ENOUGH: usize = 3;
 
-/// An answer by which this part of the best one's frames are the same is as good.
+/// An offset that scores at least this fraction of the best score counts as a tie.
 const AS_GOOD: f64 = 0.8;
 
-/// A frame as far as it is compared.
+/// The properties of a frame that alignment compares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mark {
-    /// Of its pictures.
+    /// The hash of the frame's video content.
     pub hash: u64,
     /// Presentation time in ticks of the track's clock.
     pub time: i64,
 }
 
-/// What is added to the times of the second list to get those of the first.
+/// The offset to add to the second list's timestamps to obtain the first list's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Offset {
     pub ticks: i64,
-    /// Frames that agree on it.
+    /// The number of frames that match at this offset.
     pub votes: usize,
-    /// Those among them whose content came once in either list.
+    /// The number of matching frames whose content occurs only once in each list.
     pub telling: usize,
 }
 
-/// What clocks say of an offset, and how far they are trusted, in ticks.
+/// The offset that the clocks predict, and its tolerance, in ticks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Clocks {
     pub expected: i64,
@@ -45,18 +44,19 @@ impl Clocks {
     }
 }
 
-/// The offset that most frames of both lists agree on. Times of one frame are up to `rounding` ticks apart.
+/// Returns the best-supported offset, breaking ties by the clocks. Timestamps of the same frame may differ by up to
+/// `rounding` ticks.
 pub(crate) fn offset(ours: &[Mark], theirs: &[Mark], clocks: Clocks, rounding: i64) -> Option<Offset> {
     best(ours, theirs, clocks, rounding).min_by_key(|offset| offset.ticks.abs_diff(clocks.expected))
 }
 
-/// The same where the clocks have to agree, and with no other that is as good.
+/// Like [`offset`], but succeeds only if exactly one of the best offsets agrees with the clocks.
 pub(crate) fn only_offset(ours: &[Mark], theirs: &[Mark], clocks: Clocks, rounding: i64) -> Option<Offset> {
     let mut allowed = best(ours, theirs, clocks, rounding).filter(|offset| clocks.agree(*offset));
     allowed.next().filter(|_| allowed.next().is_none())
 }
 
-/// Offsets that are as good as any.
+/// Returns the offsets that tie for the best score.
 fn best(ours: &[Mark], theirs: &[Mark], clocks: Clocks, rounding: i64) -> impl Iterator<Item = Offset> {
     let found: Vec<(Offset, f64)> = candidates(ours, theirs, rounding)
         .into_iter()
@@ -67,7 +67,7 @@ fn best(ours: &[Mark], theirs: &[Mark], clocks: Clocks, rounding: i64) -> impl I
     found.into_iter().filter(move |(_, weight)| *weight >= most * AS_GOOD).map(|(offset, _)| offset)
 }
 
-/// Every offset that makes at least one frame of each list the same.
+/// Returns every offset at which at least one frame matches.
 fn candidates(ours: &[Mark], theirs: &[Mark], rounding: i64) -> Vec<Offset> {
     let mut times: HashMap<u64, Vec<i64>> = HashMap::new();
     ours.iter().for_each(|mark| times.entry(mark.hash).or_default().push(mark.time));
@@ -94,7 +94,8 @@ fn candidates(ours: &[Mark], theirs: &[Mark], rounding: i64) -> Vec<Offset> {
     found
 }
 
-/// Of the frames of the first list that the second one should have as well, the part that it has.
+/// Scores an offset as the fraction of the first list's frames that match, within the time range where the lists
+/// overlap.
 fn weight(offset: Offset, ours: &[Mark], theirs: &[Mark], rounding: i64) -> f64 {
     let shown = |by: fn(i64, i64) -> i64| theirs.iter().map(|mark| mark.time + offset.ticks).reduce(by);
     let (Some(first), Some(last)) = (shown(i64::min), shown(i64::max)) else { return 0.0 };

@@ -1,16 +1,17 @@
-//! Frames as a [`super::Splice`] takes them and gives them, without what is in them.
+//! The inputs and outputs of a [`super::Splice`]. They are generic over the frame data, which the splice never reads.
 
 use std::time::Duration;
 
 use super::alignment::Mark;
 use crate::frame::Discontinuity;
 
-/// A frame that was handed over, as far as it is needed to find its place again.
+/// The properties of a delivered frame that are needed to find it in a recording.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HandedOver {
     pub hash: u64,
     pub time: i64,
-    /// When it was taken, since 1970, as far as this machine knows: as reported, or when it was read.
+    /// The capture time since the Unix epoch. If no plausible time was reported, this is the time at which the frame
+    /// was read.
     pub wall: Duration,
 }
 
@@ -25,47 +26,48 @@ pub(crate) struct Live<T> {
     pub hash: u64,
     pub time: i64,
     pub wall: Duration,
-    /// When it was read, since 1970. What is reported of a camera whose clock is slow may be seconds earlier than it was taken.
+    /// The time at which the frame was read, since the Unix epoch. With a slow camera clock, `wall` can be seconds too
+    /// early.
     pub read: Duration,
-    /// When it came, on a clock that nobody sets.
+    /// The arrival time on a monotonic clock.
     pub received: Duration,
     pub frame: T,
 }
 
-/// The next frame of a recording, in the order of the file.
+/// A frame from a recording. Frames arrive in file order.
 #[derive(Debug)]
 pub(crate) struct Recorded<T> {
     pub hash: u64,
-    /// Presentation time in ticks of the track's clock, on the recording's own line.
+    /// The presentation time in track ticks, on the recording's timeline.
     pub ticks: i64,
-    /// Decode time on the same line.
+    /// The decode time on the same timeline.
     pub decoded: i64,
-    /// Ticks until the next one is decoded. Zero where times say nothing.
+    /// The number of ticks until the next frame is decoded, or zero if the timestamps are meaningless.
     pub lasts: i64,
     pub keyframe: bool,
-    /// It lies before the place that the recording is read from.
+    /// True if the frame precedes the resume position and so was already delivered.
     pub lead: bool,
-    /// By the recording node's clock.
+    /// The capture time, by the recording node's clock.
     pub wall: Duration,
     pub frame: T,
 }
 
 impl<T> Recorded<T> {
-    /// The same with another frame in it.
+    /// Replaces the frame data and keeps the metadata.
     pub(crate) fn with<U>(self, frame: U) -> Recorded<U> {
         let Self { hash, ticks, decoded, lasts, keyframe, lead, wall, frame: _ } = self;
         Recorded { hash, ticks, decoded, lasts, keyframe, lead, wall, frame }
     }
 }
 
-/// What comes next for the application.
+/// An output of the splice.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Out<T> {
     Live {
         known: HandedOver,
         frame: T,
     },
-    /// `wall` is by the recording node's clock.
+    /// A frame from a recording. `wall` uses the recording node's clock.
     Recorded {
         known: HandedOver,
         wall: Duration,
@@ -75,32 +77,32 @@ pub(crate) enum Out<T> {
     Gap(Discontinuity),
 }
 
-/// What is to be read: what follows the last of these frames.
+/// A request for the recorded frames that follow the last frame in `tail`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Need {
-    /// Which of the places where frames are missing.
+    /// The number of the gap that this request is for.
     pub filling: u64,
-    /// The frames handed over last, oldest first; never none.
+    /// The most recently delivered frames, oldest first. Never empty.
     pub tail: Vec<HandedOver>,
-    /// Pictures of those that have come before: they tell no place.
+    /// The content hashes that occurred more than once and so cannot identify a position.
     pub repeating: Vec<u64>,
-    /// A decoder has to be brought to the place first.
+    /// True if reading must start at a keyframe to initialize the decoder.
     pub fresh_decoder: bool,
-    /// Live frames wait for it.
+    /// True if live frames are being held for the recording.
     pub waits: bool,
 }
 
-/// How a recording is entered.
+/// Describes how a recording joins the delivered frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// [`Need::filling`] that it is for.
+    /// The [`Need::filling`] that this entry answers.
     pub filling: u64,
-    /// What to add to its ticks.
+    /// The offset to add to the recording's timestamps.
     pub offset: i64,
-    /// That is by the clocks, since nothing else told it.
+    /// True if the offset was estimated from clocks because no frames matched.
     pub by_clock: bool,
-    /// Nothing records what lies between the frame handed over last and its first one.
+    /// True if no recording covers the time between the last delivered frame and this recording's first frame.
     pub after_hole: bool,
-    /// By how many milliseconds the recording node's clock is ahead of this machine's, for showing times.
+    /// How many milliseconds the recording node's clock is ahead of this machine's. Used to convert capture times.
     pub clock_ahead: i64,
 }

@@ -1,4 +1,5 @@
-//! Where live frames go on from those of a recording, and what is told where nothing proves it.
+//! Finds the point at which live frames continue from recorded frames, and reports a gap if continuity cannot be
+//! proven.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,23 +13,25 @@ use super::{
 };
 use crate::frame::{Discontinuity, DiscontinuityKind};
 
-/// Frames of content that came once that prove where live frames with times of their own belong.
+/// The number of matching unique frames that aligns live frames with a different timeline, if the clocks agree.
 const TELLING: usize = 3;
 
-/// So many prove it whatever the clocks say, where pictures do not repeat.
+/// The number of matching unique frames that aligns live frames even if the clocks disagree.
 const MANY: usize = 8;
 
-/// Recorded frames that may be live ones wait for so many to follow. A scene that stands still never proves it.
+/// A recorded frame that may match a live frame is held until this many more have arrived. A static scene would
+/// otherwise block it forever.
 const LOOK_AHEAD: usize = 16;
 
-/// One frame of so many may have a stamp that says nothing.
+/// Up to one in this many frames may have a bogus timestamp.
 const ODD_ONE_OF: usize = 4;
 
-/// Clocks may be so far apart, and further where frames come unevenly.
+/// The tolerated clock difference. The camera's arrival jitter is added to it.
 const CLOCKS_APART: Duration = Duration::from_secs(1);
 
 impl<T> Splice<T> {
-    /// Ends the filling where the held frames go on from the last one handed over; hands over what they do not hold.
+    /// Returns to live frames if the held frames continue from the last delivered frame. Otherwise delivers the
+    /// recorded frames that precede them.
     pub(super) fn join(&mut self) {
         let Some(filling) = &self.filling else { return };
         let waits = matches!(self.held.front(), Some(Waiting::Unit(_)));
@@ -46,7 +49,7 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Live frames up to the next gap among them.
+    /// Iterates over the held live frames up to the next gap.
     fn waiting(&self) -> impl Iterator<Item = &Live<T>> {
         self.held.iter().map_while(|held| match held {
             Waiting::Unit(live) => Some(live),
@@ -54,7 +57,8 @@ impl<T> Splice<T> {
         })
     }
 
-    /// What to add to the held frames' times, to get those of the frames handed over and recorded.
+    /// Returns the offset from the held frames' timestamps to those of the delivered and recorded frames, if it is
+    /// known.
     fn live_offset(&self) -> Option<i64> {
         self.waiting().next()?;
         let ahead = self.filling.iter().flat_map(|filling| &filling.ahead).map(|ahead| &ahead.known);
@@ -63,14 +67,14 @@ impl<T> Splice<T> {
         ours.iter().for_each(|mark| times.entry(mark.hash).or_default().push(mark.time));
         let common = self.waiting().filter(|live| times.contains_key(&live.hash)).take(COMPARED);
         let theirs: Vec<Mark> = common.map(|live| Mark { hash: live.hash, time: live.time + self.shift }).collect();
-        // The camera's own clock, which wraps at 32 bits: one frame of the same content and time is proof. What is left of the
-        // difference is the recording's rounding.
+        // If both sides use the camera's clock (modulo 2^32), one frame with equal content and timestamp is proof. Any
+        // remaining difference is rounding in the recording.
         let pairs = theirs.iter().flat_map(|mark| times[&mark.hash].iter().map(move |time| time - mark.time));
         let same_clock = |delta: &i64| i64::from(*delta as i32).abs() <= self.rounding;
         if let Some(delta) = pairs.filter(same_clock).min_by_key(|delta| delta.abs()) {
             return Some(delta - i64::from(delta as i32));
         }
-        // Else live frames have times of their own only after a switch.
+        // Live frames can have a different timeline only after a restart or an unproven switch.
         let filling = self.filling.as_ref()?;
         let other_line = filling.restarted
             || filling.by_clock
@@ -94,14 +98,15 @@ impl<T> Splice<T> {
         found.or_else(|| self.against_clocks(&ours, &theirs, reported)).map(|found| found.ticks)
     }
 
-    /// So many of the held frames, or all, where no more of them will come: between two losses there may be one or two.
+    /// Caps `many` at the number of held frames before the next gap, if there is such a gap. Only one or two frames may
+    /// lie between two losses.
     fn at_most_all(&self, many: usize) -> usize {
         let count = self.waiting().count();
         if count < self.held.len() { many.min(count) } else { many }
     }
 
-    /// As [`Self::live_offset`], by fewer frames than prove it: the last one handed over came only once, and is among the first of those
-    /// held. Handed over now, they would come twice.
+    /// A weaker version of [`Self::live_offset`] that avoids delivering duplicates. It succeeds if the last delivered
+    /// frame is unique and the held frames start with already delivered frames up to that one.
     fn repeats(&self) -> Option<i64> {
         let last = self.tail.back()?;
         let at = self.waiting().position(|live| live.hash == last.hash)?;
@@ -113,9 +118,11 @@ impl<T> Splice<T> {
         (came_once && all_came).then(|| last.time - time)
     }
 
-    /// Only pictures count that came once in all that is remembered, and that has to reach back further than the clocks are apart: of a
-    /// scene that repeats, the same pictures would have come at that distance before. All that is kept does where the recording is read to
-    /// its end: before, live frames may equal those of the last time around. One that is read as it is written needs no clocks.
+    /// Finds an offset that contradicts the clocks, using only frames that are unique in the whole hash history.
+    ///
+    /// The history must reach back further than the clock difference, because a looping scene would have repeated at
+    /// that distance. Once the recording has been read to its end, a full history is enough. If the recording is being
+    /// read as it is written, a short history is enough.
     fn against_clocks(&self, ours: &[Mark], theirs: &[Mark], clocks: Clocks) -> Option<Offset> {
         let many = self.at_most_all(MANY);
         if theirs.len() < many {
@@ -136,7 +143,8 @@ impl<T> Splice<T> {
         (self.pictures.len() as u64 >= needed).then_some(found)
     }
 
-    /// The held frames' times are known: they go on as soon as the recording has come to them, or they to it.
+    /// Applies the offset `delta` to the held frames, and resumes live delivery once the recording and the live frames
+    /// meet.
     fn meet(&mut self, delta: i64) {
         let Some(mut filling) = self.filling.take() else { return };
         let (shift, rounding) = (self.shift + delta, self.rounding as u64);
@@ -163,7 +171,7 @@ impl<T> Splice<T> {
         let last = self.tail.back().map_or(0, |known| known.time);
         let level = before == 0 && last_given.is_some_and(|(behind, _)| behind == 0);
         if meeting.is_none() && !level && next.is_none_or(|next| next <= last) && units == self.held.len() {
-            // Live is behind the recording: it comes.
+            // The live frames are behind the recording, so wait for them to catch up.
             filling.met = true;
             (self.filling, self.shift) = (Some(filling), shift);
             return;
@@ -171,9 +179,10 @@ impl<T> Splice<T> {
         let counted = filling.gap.and_then(|gap| gap.lost_packets).unwrap_or(0);
         let lost = untouched && counted > 0;
         let missing = match meeting {
-            // The recording has the two frames one behind the other.
+            // The two frames are adjacent in the recording.
             Some((_, at)) if at == given => met_first || lost,
-            // Where the clocks have placed the recording, the camera's own has to say that nothing is missing, too.
+            // If the recording was placed by clocks, the camera's own timestamps must also show that nothing is
+            // missing.
             Some(_) => next.is_some_and(|next| {
                 let is_proven = !(met_first && filling.by_clock) || steps::adjoins(&self.tail, next - delta);
                 !(is_proven && steps::adjoins(&self.tail, next))
@@ -193,21 +202,21 @@ impl<T> Splice<T> {
         self.join();
     }
 
-    /// A recording had what the stitch missed, also among frames that were skipped.
+    /// Counts losses that the stitch reported as repaired by a recording, including losses among skipped frames.
     pub(super) fn made_up_for(&mut self, gap: Option<Discontinuity>, mut all: Undecided) {
         gap.into_iter().for_each(|gap| all.add(gap));
         self.repaired_packets += all.packets;
         self.repaired_switches += all.switches;
     }
 
-    /// Hands over the recorded frames that no live one may be.
+    /// Delivers the recorded frames that cannot match any held live frame.
     fn pass_on(&mut self) {
         while let Some(filling) = &self.filling
             && let Some(next) = filling.ahead.front()
             && (filling.ahead.len() > LOOK_AHEAD || !self.held.iter().any(|held| held.holds(next.known.hash)))
         {
             if next.missing && self.give_live_before(next.known) {
-                // Those that came after another loss may be the recorded ones.
+                // Live frames after the next gap may match the recorded frames.
                 return self.join();
             }
             let next = self.filling.as_mut().and_then(|filling| {
@@ -218,17 +227,19 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Held frames that came while nothing was recorded, between two losses of all legs: no recorded one will ever equal them. Only the
-    /// camera's own clock says that they come first, or those that the recording was placed by. False where they do not.
+    /// Delivers held live frames that precede the recorded frame `next`, and returns whether it did.
+    ///
+    /// Such frames arrived between two outages while nothing was recorded, so no recorded frame will match them. Only
+    /// timestamps can show that they come first.
     fn give_live_before(&mut self, next: HandedOver) -> bool {
         let Some(filling) = &self.filling else { return false };
         let (gap, frames) = (filling.gap, filling.frames);
         let mut times: Vec<i64> = self.waiting().map(|live| live.time + self.shift).collect();
         let Some(before) = times.first().copied() else { return false };
         times.sort_unstable();
-        // A worker that starts again knows that clock to the next wrap at 32 bits.
+        // After a restart, the camera's timestamps are known only modulo 2^32.
         let (after, wraps) = if filling.by_clock {
-            // No frame is taken after it was read.
+            // The read time is an upper bound on the capture time.
             let live = self.waiting().map(|live| (live.time + self.shift, live.read));
             let recorded = std::iter::once((next.time, next.wall));
             (i64::MIN, zero(recorded, self.clock_rate) - zero(live, self.clock_rate))
@@ -238,7 +249,7 @@ impl<T> Splice<T> {
         } else {
             (i64::MIN, 0)
         };
-        // Some cameras stamp a frame now and then hours off.
+        // Some cameras occasionally timestamp a frame hours off.
         let odd = times.iter().filter(|time| !(after..next.time).contains(&(*time + wraps))).count();
         let is_unproven = gap.is_some_and(|gap| gap.kind == DiscontinuityKind::UnprovenSwitch);
         if is_unproven || odd > times.len() / ODD_ONE_OF || self.waiting().any(|live| live.hash == next.hash) {
@@ -270,7 +281,7 @@ impl<T> Splice<T> {
         self.out.push_back(Out::Gap(Discontinuity { track: self.track, after, before, lost_packets, kind }));
     }
 
-    /// No recording gives what is missing.
+    /// Reports the gap and resumes live frames, because no recording can fill it.
     fn go_on_without(&mut self) {
         let (Some(filling), Some(first)) = (&self.filling, self.waiting().next()) else { return };
         let (gap, frames, restarted) = (filling.gap, filling.frames, filling.restarted);
@@ -290,7 +301,7 @@ impl<T> Splice<T> {
         }
     }
 
-    /// Up to the next gap among them, which is taken out.
+    /// Delivers held frames up to the next gap, and removes and returns that gap.
     fn give_held(&mut self) -> Option<Discontinuity> {
         loop {
             match self.held.pop_front()? {
@@ -300,13 +311,14 @@ impl<T> Splice<T> {
         }
     }
 
-    /// For live frames after a restart, when nothing but the clocks relates them to the checkpoint. A camera that went
-    /// on meanwhile has the same RTP times, which are exact; its clock may be off by half.
+    /// Estimates the timestamp offset of live frames after a restart, when only clocks relate them to the checkpoint.
+    /// If the camera's RTP timestamps plausibly continued, they are used unchanged. Its clock may be off by half of the
+    /// elapsed time.
     fn estimated_shift(&self, first: &Live<T>) -> i64 {
         let Some(last) = self.tail.back() else { return 0 };
         let passed = ticks(first.wall.saturating_sub(last.wall), self.clock_rate);
         let by_clock = last.time + passed.max(1);
-        // On the RTP clock, which wraps at 32 bits, the time nearest to that.
+        // Find the unwrapped RTP timestamp nearest to the clock-based estimate.
         let wrapped = by_clock + i64::from(((first.time + self.shift) as u32).wrapping_sub(by_clock as u32) as i32);
         let tolerance = (5.0 * self.clock_rate) as i64 + passed / 2;
         let time = if (wrapped - by_clock).abs() <= tolerance { wrapped } else { by_clock };

@@ -1,5 +1,5 @@
-//! A recording as it is followed: its frames get their times, those that were handed over before are left out, and what is
-//! missing between two of them is told.
+//! Feeds recorded frames into the splice. It places them on the output timeline, drops those already delivered, and
+//! detects gaps between them.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use super::{Entry, HandedOver, Located, Out, Recorded, Splice, shifted};
 pub(super) struct Take {
     entry: Entry,
     steps: Steps,
-    /// A decoder that knows nothing has got its first keyframe.
+    /// True once a keyframe has been seen, so that a fresh decoder can start.
     decodable: bool,
 }
 
 impl<T> Splice<T> {
-    /// A recording is read from here on, unless the frames it was wanted for are no longer missing.
+    /// Starts reading a recording at `entry`. The entry is ignored if its gap has already been closed.
     pub(crate) fn begin(&mut self, entry: Entry) {
         if let Some(filling) = &mut self.filling {
             let wanted = filling.number == entry.filling;
@@ -26,7 +26,7 @@ impl<T> Splice<T> {
         }
     }
 
-    /// The next frame of a recording.
+    /// Adds the next frame from the recording.
     pub(crate) fn recorded(&mut self, unit: Recorded<T>) {
         let Some(filling) = self.filling.as_mut().filter(|filling| !filling.abandoned && !filling.met) else { return };
         let Some(take) = &mut filling.take else { return };

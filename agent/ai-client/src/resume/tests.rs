@@ -1,11 +1,12 @@
-//! A camera at 25 fps with a keyframe every 25 frames; frame `n` has content `n`, RTP time 3600 n, and was taken 40 n ms
-//! after the epoch. A recording's ticks are a little off, as MediaMTX's are, and on a line of its own.
+//! Tests the splice with a 25 fps camera that sends a keyframe every 25 frames. Frame `n` has content `n`, RTP
+//! timestamp 3600 n and capture time 40 n ms. Recordings have their own timeline and small rounding errors, as in
+//! MediaMTX.
 
 use super::*;
 
 type Line = Splice<u64>;
 
-/// Between a recording's times and those of the camera.
+/// The offset between the recording's timestamps and the camera's.
 const APART: i64 = 777_777;
 
 fn hash(n: u64) -> u64 {
@@ -31,13 +32,13 @@ fn recorded(n: u64) -> Recorded<u64> {
     Recorded { hash: hash(n), ticks, decoded, lasts, keyframe, lead: false, wall: wall(n), frame: n }
 }
 
-/// What follows the last frame, entered as one is whose place was found.
+/// Starts a recording with a known offset.
 fn enter(splice: &mut Line, after_hole: bool) {
     let filling = splice.need().expect("a recording is wanted").filling;
     splice.begin(Entry { filling, offset: APART, by_clock: false, after_hole, clock_ahead: 0 });
 }
 
-/// These frames of a recording, each of which lasts until the next one.
+/// Feeds these frames from a recording. Each frame lasts until the next.
 fn take(splice: &mut Line, frames: impl IntoIterator<Item = u64>, after_hole: bool) {
     enter(splice, after_hole);
     let frames: Vec<u64> = frames.into_iter().collect();
@@ -52,7 +53,7 @@ fn gap(after: u64, before: u64, kind: DiscontinuityKind) -> Discontinuity {
     Discontinuity { track: 0, after: Some(3600 * after as i64), before: 3600 * before as i64, lost_packets, kind }
 }
 
-/// The frames that came out, `None` for a gap; every time is checked.
+/// Drains the splice and checks each timestamp. Returns the frame numbers, with `None` for a gap.
 fn drained(splice: &mut Line) -> Vec<Option<u64>> {
     let mut found = Vec::new();
     while let Some(out) = splice.poll() {
@@ -73,7 +74,7 @@ fn frames(range: std::ops::Range<u64>) -> Vec<Option<u64>> {
     range.map(Some).collect()
 }
 
-/// A splice that has handed over frames 0 to before `n`.
+/// Returns a splice that has delivered frames `0..n`.
 fn after(n: u64) -> Line {
     let mut splice = Line::new(0, 90_000);
     (0..n).for_each(|n| splice.live(live(n, 0)));
@@ -87,11 +88,11 @@ fn a_gap_is_filled_to_the_frame_and_live_goes_on() {
     splice.gap(gap(99, 160, DiscontinuityKind::Lost));
     (160..170).for_each(|n| splice.live(live(n, 0)));
     assert_eq!(drained(&mut splice), []);
-    // Nothing of it is lost yet, and none of these is handed over.
+    // The gap does not count as lost yet, and the held frames do not count as delivered.
     assert_eq!(splice.undecided(), Undecided { frames: 10, packets: 7, switches: 0 });
     let need = splice.need().expect("it is read");
     assert_eq!((need.tail.len(), need.tail.last()), (TAIL, Some(&known(99))));
-    // What was handed over before comes first, and the recording's end is written late.
+    // The recording starts with frames that were already delivered, and its end is written later.
     take(&mut splice, 80..150, false);
     assert_eq!(drained(&mut splice), frames(100..150));
     (150..168).for_each(|n| splice.recorded(recorded(n)));
@@ -104,7 +105,7 @@ fn a_gap_is_filled_to_the_frame_and_live_goes_on() {
 
 #[test]
 fn live_frames_that_the_recording_lacks_come_all_the_same() {
-    // It ended at 120, and began anew at 165.
+    // The recording stops at frame 120 and restarts at frame 165.
     let mut splice = after(100);
     splice.gap(gap(99, 160, DiscontinuityKind::Lost));
     (160..170).for_each(|n| splice.live(live(n, 0)));
@@ -155,7 +156,7 @@ fn legs_that_come_back_without_a_gap_need_no_recording() {
 fn a_switch_without_proof_is_proven_by_the_recording_and_times_go_on_one_line() {
     let mut splice = after(100);
     splice.gap(gap(99, 150, DiscontinuityKind::UnprovenSwitch));
-    // The camera was pulled anew: its times have nothing to do with those before.
+    // The camera was pulled again, so its timestamps are unrelated to the earlier ones.
     (150..170).for_each(|n| splice.live(live(n, 123_456)));
     take(&mut splice, 80..165, false);
     (170..180).for_each(|n| splice.live(live(n, 123_456)));
@@ -178,7 +179,7 @@ fn a_picture_that_repeats_leaves_those_beside_it_to_prove_where_a_camera_pulled_
 
 #[test]
 fn a_clock_that_is_seconds_or_hours_off_keeps_nobody_from_live_while_pictures_differ() {
-    // What is remembered has to reach back further than the clocks are apart, or is as much as is kept.
+    // The hash history must either reach back further than the clock difference or be full.
     for (last, apart) in [(250, 3), (1_100, 3 * 3_600)] {
         let mut splice = after(last);
         splice.gap(gap(last - 1, last + 50, DiscontinuityKind::UnprovenSwitch));
@@ -198,7 +199,7 @@ fn a_worker_that_starts_again_is_live_once_the_recording_grows_at_its_end_howeve
     let late = |n| Live { wall: wall(n) + Duration::from_secs(5), ..live(n, 123_456) };
     (130..160).for_each(|n| splice.live(late(n)));
     take(&mut splice, 75..150, false);
-    // One that has ended may have done so long ago, at these pictures of a clip that is played again and again.
+    // A recording that does not grow may be old and match only because the camera loops a clip.
     splice.caught_up();
     splice.caught_up();
     assert!(splice.is_filling());
@@ -209,7 +210,7 @@ fn a_worker_that_starts_again_is_live_once_the_recording_grows_at_its_end_howeve
 
 #[test]
 fn where_pictures_repeat_clocks_are_trusted_as_far_as_frames_come_evenly() {
-    // Five seconds of pictures at a time, or each when it is taken. After the switch clocks are 3 s apart.
+    // Frames arrive in five-second bursts or one by one. After the switch, the clocks differ by 3 s.
     for (at_once, expected) in [(125, 320), (1, 300)] {
         let content = |n: u64| hash(n % 150);
         let received = |n: u64| wall((n / at_once + 1) * at_once);
@@ -221,7 +222,7 @@ fn where_pictures_repeat_clocks_are_trusted_as_far_as_frames_come_evenly() {
         (300..320).for_each(|n| splice.live(late(n)));
         enter(&mut splice, false);
         (240..310).for_each(|n| splice.recorded(Recorded { hash: content(n), ..recorded(n) }));
-        assert_eq!(drained(&mut splice), frames(0..expected), "{at_once} at once");
+        assert_eq!(drained(&mut splice), frames(0..expected), "bursts of {at_once}");
     }
 }
 
@@ -233,7 +234,7 @@ fn live_frames_that_were_skipped_come_from_the_recording_and_live_goes_on_at_its
     assert!(!splice.skip_live(), "no recording is known to have them");
     take(&mut splice, 80..150, false);
     assert!(splice.skip_live());
-    // It has what is missing among them as well.
+    // The recording also fills a gap among the skipped frames.
     splice.gap(gap(169, 175, DiscontinuityKind::Lost));
     (175..200).for_each(|n| splice.live(live(n, 0)));
     assert_eq!((splice.held(), splice.undecided()), (0, Undecided { frames: 0, packets: 14, switches: 0 }));
@@ -261,7 +262,7 @@ fn a_worker_that_starts_again_gets_the_frames_after_its_checkpoint_behind_those_
         splice.out.pop_front();
     }
     assert_eq!(lead, (75..=99).collect::<Vec<_>>());
-    // The camera's clock goes on, from another wrap than this worker counts from.
+    // The camera's timestamps continue, but are unwrapped to a different multiple of 2^32.
     (195..215).for_each(|n| splice.live(live(n, 5 << 32)));
     assert_eq!(drained(&mut splice), frames(100..215));
 }
@@ -314,7 +315,7 @@ fn what_is_read_for_another_gap_than_the_one_there_is_now_is_passed_over() {
 
 #[test]
 fn in_a_still_scene_times_of_the_camera_tell_the_place() {
-    // Pictures repeat in a cycle of 5, but for the keyframes.
+    // All frames except keyframes repeat in a cycle of five.
     let content = |n: u64| if n.is_multiple_of(25) { hash(n) } else { hash(1000 + n % 5) };
     let mut splice = Line::new(0, 90_000);
     (0..90).for_each(|n| splice.live(Live { hash: content(n), ..live(n, 0) }));
@@ -336,7 +337,7 @@ fn a_still_scene_of_a_camera_pulled_anew_proves_nothing_and_is_joined_with_a_mar
     (130..140).for_each(|n| splice.live(Live { hash: content(n), ..live(n, 123_456) }));
     enter(&mut splice, false);
     (80..125).for_each(|n| splice.recorded(Recorded { hash: content(n), ..recorded(n) }));
-    assert!(splice.is_filling(), "that is a guess");
+    assert!(splice.is_filling(), "the alignment is not proven");
     splice.abandon();
     let items: Vec<_> = std::iter::from_fn(|| splice.poll()).collect();
     assert_eq!(items.iter().filter(|out| matches!(out, Out::Gap(_))).count(), 1);
@@ -345,7 +346,7 @@ fn a_still_scene_of_a_camera_pulled_anew_proves_nothing_and_is_joined_with_a_mar
 
 #[test]
 fn a_worker_that_starts_again_is_told_what_no_recording_gave_it() {
-    // The camera's RTP clock went on, from another wrap than this worker counts from.
+    // The camera's timestamps either continue with a different unwrapping, or are unrelated.
     for (offset, exact) in [(5 << 32, true), (77 << 20, false)] {
         let mut splice = Line::new(0, 90_000);
         splice.resume((80..=99).map(known));
@@ -354,7 +355,7 @@ fn a_worker_that_starts_again_is_told_what_no_recording_gave_it() {
         splice.live(live(300, offset));
         let gaps = std::iter::from_fn(|| splice.poll());
         let gaps: Vec<_> = gaps.filter_map(|out| if let Out::Gap(gap) = out { Some(gap) } else { None }).collect();
-        let [gap] = gaps[..] else { panic!("not one gap is told: {gaps:?}") };
+        let [gap] = gaps[..] else { panic!("expected exactly one gap: {gaps:?}") };
         assert!(gap.after.is_some_and(|after| (after - 109 * 3600).abs() <= 4), "{gap:?}");
         let off = gap.before - 300 * 3600;
         assert!(off == 0 || !exact && off.abs() <= 4, "offset {offset} gave {gap:?}");
@@ -365,7 +366,7 @@ fn a_worker_that_starts_again_is_told_what_no_recording_gave_it() {
 
 #[test]
 fn a_loss_that_the_recording_shares_is_told_and_not_taken_for_repaired() {
-    // One frame lost, and four; what was lost is counted, or it is not since no leg was there.
+    // One or four frames are lost. The stitch counts the loss only if a leg was open.
     for (before, counted) in [(101, true), (104, true), (101, false), (104, false)] {
         let mut splice = after(100);
         if counted {
@@ -380,7 +381,7 @@ fn a_loss_that_the_recording_shares_is_told_and_not_taken_for_repaired() {
             (112..120).for_each(|n| splice.live(live(n, 0)));
         }
         let told = splice.out.iter().find_map(|out| if let Out::Gap(gap) = out { Some(*gap) } else { None });
-        let told = told.expect("it is told");
+        let told = told.expect("the gap is reported");
         assert_eq!(told.lost_packets, counted.then_some(7));
         assert_eq!(told.after, Some(3600 * 99));
         assert_eq!(drained(&mut splice), [vec![None], frames(before..120)].concat(), "{before} {counted}");
@@ -401,7 +402,7 @@ fn a_worker_that_starts_again_is_told_what_is_missing_inside_of_a_recording() {
 fn a_camera_whose_frames_come_unevenly_or_more_slowly_now_has_lost_none() {
     let slower: Vec<u64> = (80..110).chain((110..160).step_by(5)).chain(160..180).collect();
     take_is_whole(after(100), &slower);
-    // Two pictures of three, always.
+    // This camera always sends two of every three frames.
     let uneven = |n: &u64| n % 3 != 2;
     let mut splice = Line::new(0, 90_000);
     (0..100).filter(uneven).for_each(|n| splice.live(live(n, 0)));
@@ -418,7 +419,7 @@ fn take_is_whole(mut splice: Line, recorded: &[u64]) {
 
 #[test]
 fn live_frames_that_have_another_gap_before_they_are_level_with_the_recording_are_joined_behind_it() {
-    // The recording has got to 130, live to 110, and goes on at 115 or 140.
+    // The recording has reached frame 130. Live frames have reached 110 and resume at 115 or 140.
     for from in [115, 140] {
         let mut splice = after(100);
         splice.lost_legs();
@@ -447,7 +448,7 @@ fn a_leg_that_is_lost_before_the_recording_has_come_to_its_frames_leaves_that_to
     take(&mut splice, 80..130, false);
     assert_eq!(drained(&mut splice), frames(100..128));
     take(&mut splice, 120..160, false);
-    assert_eq!(drained(&mut splice), frames(128..160), "nobody waits for a leg");
+    assert_eq!(drained(&mut splice), frames(128..160), "the replay does not wait for a leg");
     splice.gap(gap(127, 155, DiscontinuityKind::Lost));
     (155..180).for_each(|n| splice.live(live(n, 0)));
     assert_eq!((drained(&mut splice), splice.is_filling()), (frames(160..180), false));
@@ -455,17 +456,17 @@ fn a_leg_that_is_lost_before_the_recording_has_come_to_its_frames_leaves_that_to
 
 #[test]
 fn legs_that_are_lost_while_live_is_behind_the_recording_leave_that_to_go_on() {
-    // The recording has got to 130, live to 110, and goes on there or at 150.
+    // The recording has reached frame 130. Live frames have reached 110 and resume there or at 150.
     for from in [110, 150] {
         let mut splice = after(100);
         splice.lost_legs();
         take(&mut splice, 80..130, false);
         splice.gap(gap(99, 105, DiscontinuityKind::Lost));
         (105..110).for_each(|n| splice.live(live(n, 0)));
-        assert!(splice.need().is_none(), "live comes to it");
+        assert!(splice.need().is_none(), "live frames are catching up");
         splice.lost_legs();
         take(&mut splice, 120..160, false);
-        assert_eq!(drained(&mut splice), frames(100..160), "nobody waits for a leg");
+        assert_eq!(drained(&mut splice), frames(100..160), "the replay does not wait for a leg");
         if from > 110 {
             splice.gap(gap(109, from, DiscontinuityKind::Lost));
         }
@@ -478,7 +479,7 @@ fn legs_that_are_lost_while_live_is_behind_the_recording_leave_that_to_go_on() {
 
 #[test]
 fn what_came_live_before_a_second_loss_is_placed_by_the_camera_s_clock_however_often_that_has_wrapped() {
-    // A worker starts again at 110. The recording lacks 130 to 159, of which 140 to 149 came live.
+    // A worker restarts at frame 110. The recording lacks frames 130 to 159, of which 140 to 149 arrived live.
     let mut splice = Line::new(0, 90_000);
     splice.resume((90..110).map(known));
     (140..150).for_each(|n| splice.live(live(n, 5 << 32)));
@@ -492,7 +493,8 @@ fn what_came_live_before_a_second_loss_is_placed_by_the_camera_s_clock_however_o
 
 #[test]
 fn live_frames_that_are_reported_seconds_too_early_follow_a_recording_placed_by_the_clock_in_order_and_at_once() {
-    // A slow clock was set right where the recording lacks the checkpoint's frames, and the last report is from before.
+    // A slow clock was corrected in the recording's gap at the checkpoint, and the last sender report predates the
+    // correction.
     let mut splice = Line::new(0, 90_000);
     splice.resume((105..121).map(known));
     let early = |n| Live { wall: wall(n) - Duration::from_secs(5), ..live(n, 123_456) };
@@ -511,7 +513,7 @@ fn two_frames_that_a_recording_placed_by_the_clock_has_given_do_not_come_again_w
     let filling = splice.need().expect("a recording is wanted").filling;
     splice.begin(Entry { filling, offset: APART, by_clock: true, after_hole: true, clock_ahead: 0 });
     (105..113).for_each(|n| splice.recorded(recorded(n)));
-    // It has a clock of its own, and is heard of a little later.
+    // The live frames have their own timeline and overlap the recording by two frames.
     (111..160).for_each(|n| splice.live(Live { time: 3600 * n as i64 + 100_000, ..live(n, 0) }));
     splice.abandon();
     let expected = [vec![None], frames(105..160)].concat();

@@ -1,5 +1,5 @@
-//! What lies between two times in the segments of one run, as one file: from the last keyframe before the first on, as MediaMTX's
-//! playback server cuts its own. The segments come one after the other, each from its first byte on.
+//! Cuts a time range out of the segments of one run and produces a single file. Like MediaMTX's playback server, it
+//! starts at the last keyframe before the range. The caller feeds the segments in order, each from its first byte.
 
 use std::io;
 
@@ -16,13 +16,14 @@ pub struct Cut {
     from: UnixMillis,
     to: UnixMillis,
     parser: Parser,
-    /// Of this segment, what was not taken yet, and where in its file that begins.
+    /// The unconsumed bytes of the current segment. `at` is their file offset.
     raw: BytesMut,
     at: u64,
-    /// The first segment's description, then whole fragments since the last keyframe: what the answer may begin with.
+    /// The first segment's header. `held` has the complete fragments since the last keyframe, with which the output may
+    /// start.
     head: BytesMut,
     held: Vec<Fragment>,
-    /// Nanoseconds on the run's line at which the answer begins.
+    /// The start of the output, in nanoseconds on the run's timeline.
     origin: Option<i128>,
     is_over: bool,
 }
@@ -30,10 +31,11 @@ pub struct Cut {
 #[derive(Debug)]
 struct Fragment {
     bytes: BytesMut,
-    /// Nanoseconds on the run's line: where its times count from, and where it begins.
+    /// The origin of the fragment's timestamps, in nanoseconds on the run's timeline. `begin` is its start on that
+    /// timeline.
     base: i128,
     begin: i128,
-    /// Nanoseconds since 1970.
+    /// The fragment's start in nanoseconds since the Unix epoch.
     wall: i64,
 }
 
@@ -44,27 +46,27 @@ impl Cut {
         Self { from, to, parser, raw, at: 0, head, held, origin: None, is_over: false }
     }
 
-    /// The next segment follows.
+    /// Prepares for the next segment.
     pub fn next_segment(&mut self) {
         (self.parser, self.at) = (Parser::default(), 0);
         self.raw.clear();
     }
 
-    /// Nothing that follows belongs to the answer.
+    /// Returns whether the end of the range has been reached.
     #[must_use]
     pub const fn is_over(&self) -> bool {
         self.is_over
     }
 
-    /// Takes the next piece of a segment, and gives what the answer goes on with.
+    /// Consumes the next chunk of a segment and returns the output that it completes.
     ///
     /// # Errors
-    /// When it is no segment.
+    /// Fails if the input is not a valid segment.
     pub fn push(&mut self, piece: &[u8]) -> io::Result<Vec<Bytes>> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         self.raw.extend_from_slice(piece);
         self.parser.push(piece).map_err(|error| invalid(error.to_string()))?;
-        // It is cut by times, whatever it shows.
+        // Discard the parsed samples. Cutting uses only fragment times.
         while self.parser.next().is_some() {}
         let mut out = Vec::new();
         while self.at < self.parser.whole() && !self.is_over {
@@ -76,7 +78,7 @@ impl Cut {
                 }
                 continue;
             }
-            let Some(segment) = self.parser.segment() else { return Err(invalid("it is no segment".to_owned())) };
+            let Some(segment) = self.parser.segment() else { return Err(invalid("the file is not a recording segment".to_owned())) };
             let Some((times, has_keyframe)) = self.parser.extent(&bytes) else { continue };
             let (base, wall) = (i128::from(segment.dts), times.start.as_nanos() as i64);
             let begin = base + i128::from(wall) - i128::from(segment.ntp);
@@ -99,7 +101,7 @@ impl Cut {
         Ok(out)
     }
 
-    /// The description of a file, or the next fragment: boxes up to the one that ends it.
+    /// Removes the file header or the next complete fragment from the buffer.
     fn take_part(&mut self) -> Option<BytesMut> {
         let length = end_of(&self.raw, if self.at == 0 { b"moov" } else { b"mdat" })?;
         let part = (length <= self.raw.len()).then(|| self.raw.split_to(length))?;
@@ -113,7 +115,7 @@ impl Cut {
         let (origin, wall) = (first.begin, first.wall);
         self.origin = Some(origin);
         let mut head = std::mem::take(&mut self.head);
-        // The answer's own line begins at 0.
+        // Rewrite the segment metadata so that the output's timeline starts at 0.
         within(&mut head, &[b"moov", b"udta", b"mtxi"], &mut |own| {
             if let Some(times) = own.get_mut(28..44) {
                 times[..8].fill(0);
@@ -124,7 +126,7 @@ impl Cut {
         out.extend(held.into_iter().map(|fragment| self.moved(fragment, origin)));
     }
 
-    /// With its tracks' decode times counted from `origin` on.
+    /// Returns the fragment with its decode times rebased to `origin`.
     fn moved(&self, fragment: Fragment, origin: i128) -> Bytes {
         let Fragment { mut bytes, base, .. } = fragment;
         within(&mut bytes, &[b"moof", b"traf"], &mut |track| {
@@ -147,7 +149,7 @@ fn number(bytes: Option<&[u8]>) -> u64 {
     bytes.into_iter().flatten().fold(0, |sum, byte| sum << 8 | u64::from(*byte))
 }
 
-/// The bodies of all boxes on this way down.
+/// Calls `each` with the body of every box at the nested path `way`.
 fn within(mut bytes: &mut [u8], way: &[&[u8; 4]], each: &mut dyn FnMut(&mut [u8])) {
     let Some((kind, below)) = way.split_first() else { return each(bytes) };
     while let Some(size) = bytes.first_chunk::<4>().map(|size| u32::from_be_bytes(*size) as usize) {

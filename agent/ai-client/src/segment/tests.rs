@@ -2,12 +2,12 @@ use std::io::Cursor;
 
 use super::*;
 
-/// Two fragments of a second each, at 25 fps, with B-frames.
+/// Two one-second fragments at 25 fps, with B-frames.
 const FILE: &[u8] = include_bytes!("../../tests/data/two-seconds.mp4");
 
 const RUN: [u8; 16] = [0xab; 16];
 
-/// The same as MediaMTX would write it: with its own box in the description.
+/// Returns `FILE` as MediaMTX would write it, with an `mtxi` box in the header.
 fn segment(number: u64, dts: i64, ntp: i64) -> Vec<u8> {
     let numbers = [&number.to_be_bytes()[..], &dts.to_be_bytes(), &ntp.to_be_bytes()].concat();
     let boxed = |kind: &[u8; 4], body: &[u8]| [&(body.len() as u32 + 8).to_be_bytes()[..], kind, body].concat();
@@ -21,7 +21,7 @@ fn segment(number: u64, dts: i64, ntp: i64) -> Vec<u8> {
 #[test]
 fn a_file_says_which_segment_it_is_whatever_its_name() {
     let file = segment(7, 90_000_000_000, 1_795_447_353_817_000_000);
-    let head = Head::parse(&file).expect("it says so");
+    let head = Head::parse(&file).expect("a valid header");
     assert_eq!((head.run, head.number), ("ab".repeat(16), 7));
     assert_eq!(head.start, UnixMillis(1_795_447_353_817));
     assert_eq!(head.length, end_of(&file, b"moov").expect("it has a moov") as u64);
@@ -63,17 +63,17 @@ impl Seek for Disk<'_> {
     }
 }
 
-/// The two fragments again and again, for 400 s from 1,000 s since 1970 on.
+/// Repeats the two fragments for 400 s, starting at Unix time 1,000 s.
 fn long_segment() -> Vec<u8> {
     let mut file = segment(0, 0, 1_000_000_000_000);
     let begin = end_of(&file, b"moov").expect("it has a moov");
-    let end = whole(&mut Cursor::new(&file), begin as u64).expect("no disk is asked") as usize;
+    let end = whole(&mut Cursor::new(&file), begin as u64).expect("in-memory reads succeed") as usize;
     let two_seconds = file[begin..end].to_vec();
     file.truncate(begin);
     for round in 0..200 {
         let mut parts = two_seconds.clone();
         let times = two_seconds.windows(4).enumerate().filter(|(_, kind)| kind == b"tfdt");
-        // Picture and sound of each fragment.
+        // Each fragment has a video track and an audio track.
         for ((at, _), ticks) in times.zip([90_000, 8_000].into_iter().cycle()) {
             let time = &mut parts[at + 8..at + 16];
             let moved = u64::from_be_bytes(*time.first_chunk().expect("8 bytes")) + round * 2 * ticks;
@@ -109,22 +109,22 @@ fn what_a_power_cut_leaves_behind_the_last_whole_fragment_is_not_handed_out() {
     let file = segment(0, 0, 0);
     let head = end_of(&file, b"moov").expect("it has a moov") as u64;
     let second = Index::read(&file[..]).expect("a segment").frames[49].at;
-    let whole_of = |file: &[u8], from| whole(&mut Cursor::new(file), from).expect("no disk is asked");
-    // ffmpeg writes an index behind the fragments, which MediaMTX does not.
+    let whole_of = |file: &[u8], from| whole(&mut Cursor::new(file), from).expect("in-memory reads succeed");
+    // Unlike MediaMTX, ffmpeg writes an index after the fragments.
     let end = whole_of(&file, head);
     assert!(end > second && end <= file.len() as u64);
     assert_eq!(whole_of(&file[..second as usize + 100], head), second);
     assert_eq!(whole_of(&[&file[..second as usize], &[0; 4096]].concat(), head), second, "zeros");
     assert_eq!(whole_of(&file[..head as usize], head), head);
     assert_eq!(whole_of(&file, second), end);
-    // So a reader goes on where it was.
+    // A reader can resume at a fragment boundary.
     let mut parser = Parser::resuming(0, second);
     parser.push(&file[..head as usize]).expect("a description");
     parser.push(&file[second as usize..end as usize]).expect("a fragment");
     assert_eq!((std::iter::from_fn(|| parser.next()).count(), parser.whole()), (25, end));
 }
 
-/// Two segments of two seconds, at 1,000 and 1,002 s since 1970, that go on from each other an hour into their run.
+/// Two consecutive two-second segments, at Unix times 1,000 s and 1,002 s, one hour into their run.
 pub(crate) fn run() -> [Vec<u8>; 2] {
     let of_number = |number: i64| {
         let since = number * 2 * 1_000_000_000;
@@ -133,7 +133,7 @@ pub(crate) fn run() -> [Vec<u8>; 2] {
     [of_number(0), of_number(1)]
 }
 
-/// In pieces of this size.
+/// Cuts `from..to` out of `segments`, feeding them in chunks of `piece` bytes.
 pub(crate) fn cut(segments: &[Vec<u8>], from: u64, to: u64, piece: usize) -> Vec<u8> {
     let (mut cut, mut out) = (Cut::new(UnixMillis(from), UnixMillis(to)), Vec::new());
     for segment in segments {
@@ -156,12 +156,12 @@ fn a_time_is_cut_out_of_several_segments_as_one_file_from_the_keyframe_before_it
         let frames = Index::read(&file[..]).expect("a file").frames;
         assert_eq!(frames.iter().map(|frame| frame.hash).collect::<Vec<_>>(), whole[25..75], "in pieces of {piece}");
         assert!(frames[0].keyframe && (1_001_000..1_001_200).contains(&frames[0].wall.0), "{:?}", frames[0]);
-        assert!((0..10_000).contains(&frames[0].ticks), "from 0 on: {:?}", frames[0]);
+        assert!((0..10_000).contains(&frames[0].ticks), "timestamps start at 0: {:?}", frames[0]);
         let (before, after) = (frames[24], frames[25]);
-        assert!((0..15_000).contains(&(after.ticks - before.ticks)), "it goes on over the seam: {before:?} {after:?}");
+        assert!((0..15_000).contains(&(after.ticks - before.ticks)), "timestamps continue across segments: {before:?} {after:?}");
     }
     assert_eq!(Index::read(&cut(&segments, 0, 9_999_999, 1000)[..]).expect("a file").frames.len(), 100);
-    assert!(cut(&segments, 1_010_000, 1_011_000, 1000).is_empty(), "it has ended by then");
+    assert!(cut(&segments, 1_010_000, 1_011_000, 1000).is_empty(), "the range lies after the recording");
     assert!(Cut::new(UnixMillis(0), UnixMillis(1)).push(b"<html>no such thing</html>").is_err());
 }
 
@@ -175,7 +175,7 @@ fn a_file_says_when_it_ends_also_one_that_was_cut_off() {
     assert!(end_of(head).is_err());
 }
 
-/// With this name in place of the `nth` of that one.
+/// Renames the `nth` box of type `old` to `new`.
 fn renamed(mut file: Vec<u8>, old: &[u8; 4], nth: usize, new: &[u8; 4]) -> Vec<u8> {
     let at = file.windows(4).enumerate().filter(|(_, name)| name == old).nth(nth).expect("it is there").0;
     file[at..at + 4].copy_from_slice(new);
@@ -187,11 +187,11 @@ fn what_has_no_picture_that_workers_read_ends_and_is_played_like_the_rest() {
     let [file, _] = run();
     let head = end_of(&file, b"moov").expect("it has a moov");
     let played = |file: &[u8]| cut(&[file.to_vec()], 1_000_500, 1_009_000, 1000);
-    // Another codec, and a last fragment of sound only.
+    // The cases are an unsupported video codec, and a last fragment with only audio.
     for (old, nth, new) in [(b"avc1", 0, b"mp4v"), (b"traf", 2, b"free")] {
         let other = renamed(file.clone(), old, nth, new);
         let ended = end(&mut Cursor::new(&other), &other[..head]).expect("it has an end");
-        assert_eq!(ended, UnixMillis(1_002_128), "that of the sound");
+        assert_eq!(ended, UnixMillis(1_002_128), "the audio track ends last");
         assert!(played(&other) == renamed(played(&file), old, nth, new), "{new:?}");
     }
 }

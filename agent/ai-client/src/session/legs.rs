@@ -1,4 +1,4 @@
-//! Legs as they are opened, read, lost and closed.
+//! The part of the session that opens, reads and closes legs, and detects dead ones.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -14,14 +14,16 @@ use crate::leg::{Leg, LegError, LegItem};
 use crate::leg_change::{Input, Target};
 use crate::running::Running;
 
-/// Pictures of a slow camera, such as one that takes three a minute, that must fail to come before its leg counts as silent.
+/// A leg counts as silent only after this many frame intervals. This matters for slow cameras, such as three frames per
+/// minute.
 const MISSING_PICTURES: u32 = 3;
-/// A login that so many servers refuse in a row is wrong: one of them may not have heard of it yet.
+/// Opening fails after this many consecutive authentication failures. One is not enough, because a server may not know
+/// new credentials yet.
 const REFUSALS: u32 = 2;
-/// Timestamps may say anything.
+/// The upper limit on a silence timeout derived from frame timestamps, which can be arbitrary.
 const LONGEST_SILENCE: Duration = Duration::from_secs(120);
 
-/// Packets of one frame that are taken before anything else is looked at.
+/// The maximum number of packets of one frame that are read before other events are handled.
 const AT_ONCE: usize = 64;
 
 impl Session {
@@ -46,7 +48,7 @@ impl Session {
     pub(super) fn close(&mut self, id: &LegId) {
         let now = self.now();
         if let Some(assembly) = &mut self.assembly {
-            // If it took too long to open, its server may have waited for the camera.
+            // If opening timed out, the server may have been waiting for the camera.
             assembly.tried_in_vain(now, true);
         }
         if let Some((_, opener)) = self.openers.remove(id) {
@@ -80,7 +82,7 @@ impl Session {
                 }
                 if self.ready.is_some() && !std::mem::replace(&mut self.warned, true) {
                     let (stream, why) = (&self.settings.stream, error.to_string());
-                    tracing::warn!(%stream, %target, why, "it cannot be opened yet, and is tried again");
+                    tracing::warn!(%stream, %target, why, "cannot open the stream yet; retrying");
                 }
                 self.refusals = if error.is_refusal() { self.refusals + 1 } else { 0 };
                 if self.ready.is_some() && self.refusals >= REFUSALS {
@@ -90,7 +92,7 @@ impl Session {
                     self.fatal = Some(Error::TracksChanged(what.clone()));
                 }
                 return match error {
-                    // Nodes may speak TLS at another port than they tell, or leave it to their load balancer.
+                    // Nodes may serve TLS on a different port than they advertise, or only through the load balancer.
                     LegError::Unreachable { .. } | LegError::Tls { .. } => {
                         self.apply(Input::Unreachable(&id, error.to_string()));
                     }
@@ -100,7 +102,7 @@ impl Session {
         };
         let now = self.now();
         if self.ready.is_some() {
-            // No leg has delivered yet, so this one's tracks are the stream's.
+            // No leg has delivered yet, so this leg defines the stream's tracks.
             self.assembly = None;
         }
         let rtp_packets = self.settings.given.rtp_packets;
@@ -122,14 +124,14 @@ impl Session {
         }
     }
 
-    /// Once.
+    /// Completes [`crate::Stream::open`] with the tracks. Only the first call has an effect.
     fn tell_tracks(&mut self) {
         if let (Some(ready), Some(assembly)) = (self.ready.take(), &self.assembly) {
             let _ = ready.send(Ok(assembly.tracks().to_vec()));
         }
     }
 
-    /// This packet, and the rest of its frame as far as it has come.
+    /// Handles `item` and any further packets of the same frame that have already arrived.
     pub(super) fn packets(&mut self, index: usize, mut item: Option<Result<LegItem, LegError>>) {
         for _ in 1..AT_ONCE {
             let goes_on = matches!(item, Some(Ok(LegItem::Rtp { marker: false, .. })));
@@ -151,9 +153,9 @@ impl Session {
         let item = match item {
             Some(Ok(item)) => item,
             Some(Err(error)) => return self.lost(index, error.to_string()),
-            None => return self.lost(index, "the server ended it".to_owned()),
+            None => return self.lost(index, "the server ended the session".to_owned()),
         };
-        // A sender report is a sign of life too: the server sends them whether the camera does anything or not.
+        // Sender reports also show that the leg is alive. The server sends them even while the camera is idle.
         running.heard = now;
         let is_media = matches!(item, LegItem::Rtp { .. });
         if is_media {
@@ -188,7 +190,7 @@ impl Session {
         let since = now.saturating_sub(std::mem::replace(&mut self.ticked, now));
         let is_read = self.may_read();
         if !is_read {
-            // Nothing can be said about silence.
+            // While reading is paused, silence does not mean that a leg is dead.
             self.legs.iter_mut().for_each(|running| running.heard = now);
             self.outage.heard(now);
         }
@@ -202,13 +204,13 @@ impl Session {
         let longest_pause = (interval * MISSING_PICTURES).min(LONGEST_SILENCE);
         self.leg_changes.set_longest_pause(longest_pause);
         let limit = self.settings.given.silence_timeout.max(longest_pause);
-        // Before its second picture nobody knows how slow a camera is.
+        // The frame interval is unknown before the second frame.
         self.longest_pause = if interval.is_zero() { limit } else { longest_pause };
         while let Some(index) = self.legs.iter().position(|leg| leg.flowing && now.saturating_sub(leg.heard) >= limit) {
-            self.lost(index, format!("nothing came for {limit:?}"));
+            self.lost(index, format!("no data received for {limit:?}"));
         }
         self.apply(Input::Tick);
-        // A recording is read as fast as the application takes it.
+        // A replay delivers frames as fast as the application reads, so a full queue is not lag.
         let excused =
             self.assembly.as_ref().is_some_and(|assembly| assembly.splice.wants_recording()) && self.replay.gains();
         self.unread.look(now, super::waiting_in(&self.to_app), excused);

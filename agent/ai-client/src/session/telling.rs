@@ -1,4 +1,4 @@
-//! What the session tells: the fleet of its moves, and the application of its state.
+//! The part of the session that reports moves to the fleet, logs outages and publishes the stream's status.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use crate::clock::millis;
 use crate::leg_change::{Action, State};
 use crate::outage::News;
 
-/// A report waits this long for the first frame after the handover, whose lateness belongs to it.
+/// How long a report waits for the first frame after a handover, so that it includes that frame's delay.
 const FRAME_AFTER_MOVE: Duration = Duration::from_secs(1);
 
-/// The same after the camera was away; keyframes may be this far apart.
+/// How long a report waits for the first frame after the camera reconnects. Keyframes can be this far apart.
 const FRAME_AFTER_RETURN: Duration = Duration::from_secs(20);
 
-/// A handover that is done but for its first frame.
+/// A completed handover that is waiting for its first frame before it is reported.
 pub(super) struct Moved {
-    /// [`Action::Moved`] or [`Action::Returned`], for a drain that wants to know; [`Action::Replaced`] where a lost leg was.
+    /// [`Action::Moved`] or [`Action::Returned`] if a drain expects a report, or [`Action::Replaced`] after a lost leg.
     how: Action,
     at: Duration,
     frames: u64,
@@ -27,7 +27,7 @@ pub(super) struct Moved {
 
 impl Session {
     pub(super) fn has_moved(&mut self, how: Action) {
-        // A drain that waits to hear of the leg before one that was replaced still hears.
+        // A replacement must not overwrite a pending report that a drain is waiting for.
         if how != Action::Replaced || self.moved.is_none() {
             let frames = self.assembly.as_ref().map_or(0, |assembly| assembly.watched_frames);
             self.moved = Some(Moved { how, at: self.now(), frames });
@@ -40,7 +40,7 @@ impl Session {
         let done = |moved: &mut Moved| {
             let (longest, filling) = match moved.how {
                 Action::Moved { .. } => (FRAME_AFTER_MOVE, false),
-                // It goes on with a keyframe, and a recording may have what came before that.
+                // The camera resumes at a keyframe, and a recording may still supply the frames before it.
                 Action::Returned { .. } => (FRAME_AFTER_RETURN, filling),
                 _ => (Duration::MAX, filling),
             };
@@ -59,27 +59,27 @@ impl Session {
                 WorkerReport::Moved { drain, worker, leg, new_leg, to, extra_pause_ms: millis(pause), counters }
             }
             Action::Returned { drain, leg, new_leg } => {
-                tracing::info!(%drain, %leg, %new_leg, ?missing, "the camera publishes elsewhere now");
+                tracing::info!(%drain, %leg, %new_leg, ?missing, "the camera now publishes to another node");
                 let frame_interval_us = u64::try_from(interval.as_micros()).unwrap_or(0);
                 let missing_ms = millis(missing);
                 WorkerReport::Returned { drain, worker, leg, new_leg, missing_ms, frame_interval_us, counters }
             }
-            _ => return tracing::info!(?pause, "another leg has taken the place of the one that was lost"),
+            _ => return tracing::info!(?pause, "a new leg has replaced the lost leg"),
         });
     }
 
-    /// One line for an outage, and one when frames come again; at the same level, so that who reads one reads both.
+    /// Logs the start and end of an outage. Both use the same level, so that no log filter shows only one.
     fn tell_outage(&mut self, now: Duration) {
         let stream = &self.settings.stream;
         match self.outage.look(now, self.away_since, self.longest_pause) {
             Some(News::Begins) => {
-                let silent = || "its connection is silent".to_owned();
+                let silent = || "the connection is sending no data".to_owned();
                 let why = self.away_since.map_or_else(silent, |_| self.leg_changes.last_errors());
-                tracing::warn!(%stream, why, "no frames come any more; it tries to come back");
+                tracing::warn!(%stream, why, "frames have stopped arriving; trying to recover");
             }
             Some(News::Ends { away }) => {
                 let away = Duration::from_millis(millis(away));
-                tracing::warn!(%stream, ?away, "frames come again");
+                tracing::warn!(%stream, ?away, "frames are arriving again");
             }
             None => {}
         }
@@ -87,7 +87,7 @@ impl Session {
 
     pub(super) fn report(&self, report: WorkerReport) {
         if self.reports.try_send(report).is_err() {
-            tracing::warn!("a report is dropped: too many wait");
+            tracing::warn!("dropping a report because the queue is full");
         }
     }
 

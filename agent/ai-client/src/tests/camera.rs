@@ -1,4 +1,4 @@
-//! Cameras with the habits that people's have, for tests. Frames in decode order, as they are sent.
+//! Simulated cameras with the quirks of real ones. They produce frames in decode order.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ pub(crate) const GOP: usize = 25;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Habits {
-    /// Frames that it sends in a second, and those that it stamps for one.
+    /// The actual frame rate. `stamped` is the frame rate that the timestamps imply.
     pub sent: f64,
     pub stamped: f64,
-    /// Held back for so long, then sent at once.
+    /// Frames are buffered for this long and then sent in one burst.
     pub burst: Duration,
-    /// One frame of so many is stamped three hours off.
+    /// Every nth frame has a timestamp that is three hours off.
     pub odd_every: Option<usize>,
-    /// Pictures repeat after so many.
+    /// The content repeats after this many frames.
     pub loops: usize,
     pub b_frames: bool,
 }
@@ -29,7 +29,7 @@ pub(crate) struct Habits {
 pub(crate) const PLAIN: Habits =
     Habits { sent: 25.0, stamped: 25.0, burst: Duration::ZERO, odd_every: None, loops: usize::MAX, b_frames: false };
 
-/// Everything that cameras are known to do.
+/// One camera for each known quirk.
 pub(crate) const ALL: [(&str, Habits); 8] = [
     ("plain", PLAIN),
     ("16 % slow", Habits { sent: 21.0, ..PLAIN }),
@@ -38,17 +38,17 @@ pub(crate) const ALL: [(&str, Habits); 8] = [
     ("odd stamps", Habits { odd_every: Some(50), ..PLAIN }),
     ("a still scene", Habits { loops: 2 * GOP, ..PLAIN }),
     ("B-frames", Habits { b_frames: true, ..PLAIN }),
-    ("all at once", Habits { sent: 21.0, odd_every: Some(50), b_frames: true, ..PLAIN }),
+    ("all quirks combined", Habits { sent: 21.0, odd_every: Some(50), b_frames: true, ..PLAIN }),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shot {
     pub number: usize,
     pub hash: u64,
-    /// As it is stamped, without wrap.
+    /// The unwrapped RTP timestamp.
     pub time: i64,
     pub keyframe: bool,
-    /// Since the camera began.
+    /// The send time, relative to the camera's start.
     pub sent: Duration,
 }
 
@@ -66,7 +66,7 @@ impl Habits {
             0 => due,
             burst => Duration::from_millis(((due.as_millis() / burst + 1) * burst) as u64),
         };
-        // Of three frames the last one is shown first: I P b b P b b.
+        // In each group of three, the frame displayed last is sent first: I P b b P b b.
         let shown = match (self.b_frames, number % GOP) {
             (false, _) | (true, 0) => number,
             (true, at) if at % 3 == 1 && at + 2 < GOP => number + 2,

@@ -1,4 +1,4 @@
-//! What must hold whatever comes, in whatever order.
+//! Property tests for the leg state machine. They check its invariants under arbitrary sequences of inputs.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,12 +8,12 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Something that happens; the leg is the one being brought up, unless it says otherwise.
+/// A simulated input. It applies to the leg being opened unless stated otherwise.
 #[derive(Debug, Clone)]
 enum Happening {
-    /// An order for the leg that delivers, with so many candidates.
+    /// A move command for the current leg, with this many candidates.
     Order(u8),
-    /// An order for the leg that is being brought up.
+    /// A move command for the leg being opened.
     OrderAhead,
     CancelLast,
     Opened,
@@ -22,7 +22,7 @@ enum Happening {
     Covered,
     Ended,
     CurrentEnded,
-    /// So many milliseconds pass.
+    /// This many milliseconds pass.
     Time(u16),
 }
 
@@ -41,14 +41,14 @@ fn happening() -> impl Strategy<Value = Happening> {
     ]
 }
 
-/// The machine and what its session would know.
+/// The state machine, together with the state that its session would track.
 struct World {
     machine: LegChange,
     now: Duration,
-    /// Opened and neither closed nor ended.
+    /// The legs that were opened and have not been closed or ended.
     alive: BTreeSet<LegId>,
     ever: BTreeSet<LegId>,
-    /// Moves begun, and what was said of them.
+    /// The number of moves started. `done` is the number reported as moved or failed.
     begun: u32,
     done: u32,
     drains: u32,
@@ -129,7 +129,7 @@ impl World {
         self.machine.apply(self.now, Input::Event(&event));
     }
 
-    /// Carries the actions out; `keep` delivers, and nothing said that it may be closed.
+    /// Performs the pending actions and checks the invariants. `keep` is a delivering leg that must not be closed.
     fn settle(&mut self, keep: Option<LegId>) {
         for action in self.machine.actions() {
             match action {
@@ -161,14 +161,14 @@ fn id<T: std::str::FromStr>(text: &str) -> T {
 
 proptest! {
     #[test]
-    fn nothing_leaks_the_delivering_leg_stays_and_in_the_end_it_is_live(
+    fn no_leg_leaks_and_the_stream_ends_up_live(
         happenings in prop::collection::vec(happening(), 0..80)
     ) {
         let mut world = World::new();
         for what in &happenings {
             world.happens(what);
         }
-        // From now on all goes well.
+        // From here on, every attempt succeeds.
         for _ in 0..200 {
             world.happens(&Happening::Time(1000));
             world.happens(&Happening::Opened);

@@ -1,4 +1,4 @@
-//! Checkpoints: whose they are, where they stand while Redis is away, and what is no checkpoint.
+//! Tests checkpoint ownership, the journal during Redis outages, and invalid checkpoints.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn often() -> Checkpoints {
     Checkpoints { every_frames: 5, every: Duration::from_millis(200), ..Checkpoints::explicit() }
 }
 
-/// The next frame, and the gaps before it.
+/// Returns the next frame and the number of gaps before it.
 async fn frame(stream: &mut Stream) -> Result<(Frame, usize)> {
     let mut gaps = 0;
     loop {
@@ -33,7 +33,7 @@ async fn frame(stream: &mut Stream) -> Result<(Frame, usize)> {
     }
 }
 
-/// Finishes so many frames; the RTP time of the last.
+/// Processes `frames` frames and returns the RTP timestamp of the last.
 async fn work(stream: &mut Stream, frames: usize) -> Result<i64> {
     let mut last = 0;
     for _ in 0..frames {
@@ -80,7 +80,7 @@ async fn a_second_copy_takes_over_and_the_first_is_told_and_writes_no_more() -> 
             }
         }
     };
-    let ended = tokio::time::timeout(BOUND, ended).await.context("the first copy reads on")?;
+    let ended = tokio::time::timeout(BOUND, ended).await.context("the first instance kept reading")?;
     assert!(
         matches!(ended, Some(Error::Checkpoint(CheckpointError::Superseded { epoch: 2, own: 1, .. }))),
         "{ended:?}"
@@ -88,13 +88,13 @@ async fn a_second_copy_takes_over_and_the_first_is_told_and_writes_no_more() -> 
     assert!(first.next().await.is_none());
     first.close().await;
     let (next, gaps) = frame(&mut second).await?;
-    assert_eq!(gaps, 1, "without a recording what was missed is told");
+    assert_eq!(gaps, 1, "without a recording, the missed frames are reported as a gap");
     next.done();
     work(&mut second, 30).await?;
     second.close().await;
     let text: String = redis.hget(key(), "record").await?;
     let record = Checkpoint::read(&text, &WORKER.parse()?, &CAMERA.parse()?)?;
-    assert_eq!(record.done, done + 31, "the first copy's frames are not in it");
+    assert_eq!(record.done, done + 31, "the first instance's later frames are not counted");
     let epoch: u64 = redis.hget(key(), "epoch").await?;
     assert_eq!(epoch, 2);
     Ok(())
@@ -110,9 +110,9 @@ async fn a_copy_that_never_opens_leaves_the_one_that_reads_alone() -> Result<()>
     work(&mut first, 30).await?;
     let nobody = format!("rtsp://{}", scene.fleet.addresses.port()?);
     let wrong = StreamConfig { url: nobody, open_timeout: Duration::from_secs(1), ..config };
-    let refused = Stream::open(wrong).await.err().context("nobody is there")?;
+    let refused = Stream::open(wrong).await.err().context("the stream opened at a dead address")?;
     assert!(matches!(refused, Error::NotOpened { .. }), "{refused:?}");
-    // Its checkpoints are written meanwhile.
+    // The first instance writes checkpoints during this work, so it would notice a takeover.
     work(&mut first, 60).await?;
     first.close().await;
     Ok(())
@@ -133,7 +133,7 @@ async fn a_record_that_is_damaged_or_newer_is_an_error_and_stays_as_it_is() -> R
         text.extend(std::error::Error::source(&error).map(ToString::to_string));
         assert!(matches!(error, Error::Checkpoint(CheckpointError::Invalid { .. })), "{error:?}");
         assert!(text.contains(expected) && text.contains(&key()), "{text}");
-        // The copy that can read it goes on: its claim is not taken.
+        // The existing claim is untouched, so an instance that can read the record keeps running.
         let kept: [String; 3] = redis.hmget(key(), &["record", "epoch", "holder"]).await?;
         assert_eq!(kept, [record, "3", "x"]);
         let _: () = redis.del(key()).await?;
@@ -164,7 +164,7 @@ async fn with_redis_away_from_start_to_end_the_journal_has_it_and_redis_gets_it_
     assert_eq!(resumed(&second)?, (20, last));
     let last = work(&mut second, 20).await?;
 
-    // It comes back empty.
+    // Redis restarts with no data.
     server.process.restart()?;
     let mut redis = wait_for("Redis", BOUND, async || server.connect().await).await?;
     wait_for("the checkpoint in Redis", BOUND, async || {
@@ -185,7 +185,7 @@ async fn with_redis_away_from_start_to_end_the_journal_has_it_and_redis_gets_it_
 
 #[tokio::test]
 async fn a_life_that_ends_before_it_has_written_does_not_make_the_next_one_forget_the_journal() -> Result<()> {
-    let Some(mut scene) = Scene::start("worker library: a life without a checkpoint").await? else { return Ok(()) };
+    let Some(mut scene) = Scene::start("worker library: a run without a checkpoint").await? else { return Ok(()) };
     let Some(server) = Redis::start(&mut scene).await? else { return Ok(()) };
     a_node(&mut server.connect().await?).await?;
     let folder = tempfile::tempdir()?;
@@ -195,7 +195,7 @@ async fn a_life_that_ends_before_it_has_written_does_not_make_the_next_one_forge
     let mut first = scene.stream(config.clone()).await?;
     let last = work(&mut first, 20).await?;
     first.close().await;
-    // Redis comes back empty.
+    // Simulate Redis losing the checkpoint.
     let _: () = server.connect().await?.del(key()).await?;
     for _ in 0..3 {
         let life = Stream::open(config.clone()).await?;
@@ -220,7 +220,7 @@ async fn of_two_copies_the_one_that_began_last_goes_on_also_when_the_first_began
     let mut redis = wait_for("Redis", BOUND, async || server.connect().await).await?;
     a_node(&mut redis).await?;
     let mut second = Stream::open(config).await?;
-    // The first has something to write only now. It may have claimed the checkpoint in between, as Redis came back.
+    // The first instance has nothing to write until now. It may have claimed the checkpoint when Redis returned.
     let ended = async {
         loop {
             match first.next().await {
@@ -231,7 +231,7 @@ async fn of_two_copies_the_one_that_began_last_goes_on_also_when_the_first_began
             }
         }
     };
-    let ended = tokio::time::timeout(BOUND, ended).await.context("the first copy reads on")?;
+    let ended = tokio::time::timeout(BOUND, ended).await.context("the first instance kept reading")?;
     let told = matches!(ended, Some(Error::Checkpoint(CheckpointError::Superseded { epoch, own, .. })) if own < epoch);
     assert!(told, "{ended:?}");
     work(&mut second, 30).await?;

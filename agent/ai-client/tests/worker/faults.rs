@@ -1,4 +1,4 @@
-//! What a worker does when things break: a node dies, Redis goes, a candidate is not there, the application is slow.
+//! Tests a worker under failures: dead nodes, unreachable candidates, restarting cameras and slow applications.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ pub const CAMERA: &str = "cam1";
 pub const WORKER: &str = "w-1";
 pub use mtxfleet_tests::lab::wait::PATIENCE as BOUND;
 
-/// A fleet with one camera, and a worker's configuration that leads to node `a`.
+/// A fleet with one camera, and a worker configuration whose stable URL leads to node `a`.
 pub struct Scene {
     pub fleet: Fleet,
     camera: Option<StampedCamera>,
@@ -48,13 +48,13 @@ impl Scene {
         Worker::start(config, &format!("rtsp://{}/{CAMERA}", self.fleet.ingestion.rtsp)).await
     }
 
-    /// The stream itself, once the camera is there.
+    /// Opens a plain stream, waiting for the camera if necessary.
     pub async fn stream(&self, config: StreamConfig) -> Result<Stream> {
         let config = StreamConfig { open_timeout: BOUND, ..config };
         Ok(Stream::open(config).await?)
     }
 
-    /// The order for the worker's present leg to go from `a` to `b`.
+    /// Builds the command that moves the worker's current leg from `a` to `b`.
     pub fn order(&self, drain: &str, worker: &Worker) -> Result<MoveOrder> {
         Ok(self.fleet.order(drain, "a", &["b"], CAMERA, WORKER, &worker.leg().context("it reads")?))
     }
@@ -78,7 +78,7 @@ async fn a_crash_is_bridged_by_the_stable_url_and_the_gap_is_told() -> Result<()
     let is_counted = counted.lost_packets + counted.missed_frames > 0;
     assert!(is_counted || found.lost == 0, "a loss is counted, as packets or as frames: {found:?}, {counted:?}");
     assert_eq!((found.duplicated, found.out_of_order, found.foreign), (0, 0, 0), "{found:?}");
-    assert_eq!(outcome.got.gaps.is_empty(), found.lost == 0, "a loss is told, and only a loss: {found:?}");
+    assert_eq!(outcome.got.gaps.is_empty(), found.lost == 0, "a gap is reported exactly when frames are lost: {found:?}");
     Ok(())
 }
 
@@ -97,7 +97,7 @@ async fn a_node_that_hangs_is_left() -> Result<()> {
     let outcome = worker.finish().await?;
     let found = outcome.comparison;
     assert_eq!((found.duplicated, found.out_of_order, found.foreign), (0, 0, 0), "{found:?}");
-    assert_eq!(outcome.got.gaps.is_empty(), found.lost == 0, "a loss is told, and only a loss: {found:?}");
+    assert_eq!(outcome.got.gaps.is_empty(), found.lost == 0, "a gap is reported exactly when frames are lost: {found:?}");
     Ok(())
 }
 
@@ -109,7 +109,7 @@ async fn a_camera_that_restarts_is_followed_and_one_with_another_codec_is_told()
     let mut camera = Camera::start(CAMERA, CameraKind::H264, &to, scene.fleet.logs.path())?;
     let mut stream = Stream::open(scene.config.clone()).await?;
     let mut status = stream.watch();
-    // Frames until the next gap, or so many.
+    // Reads until the next gap, or up to the given number of frames.
     let follow = async |stream: &mut Stream, most: usize| -> Result<usize, Error> {
         let mut seen = 0;
         while seen < most {
@@ -126,16 +126,16 @@ async fn a_camera_that_restarts_is_followed_and_one_with_another_codec_is_told()
     let leg = stream.leg();
     camera.process.kill();
     tokio::time::timeout(BOUND, status.wait_for(|now| now.state == State::Reconnecting)).await??;
-    // Coded otherwise, since this camera sends the same pictures bit for bit each time it starts.
+    // Use different encoder settings, because this camera sends identical frames after each start.
     camera = Camera::start(CAMERA, CameraKind::H264Slices, &to, scene.fleet.logs.path())?;
     let back = |now: &Status| now.state == State::Live && now.leg != leg;
     tokio::time::timeout(BOUND, status.wait_for(back)).await??;
-    // Some frames were there before; the gap is told before the first new one.
-    tokio::time::timeout(BOUND, follow(&mut stream, usize::MAX)).await.context("no gap was told")??;
-    // It is known with the first frame behind the gap.
+    // Some old frames are still queued. The gap is reported before the first new frame.
+    tokio::time::timeout(BOUND, follow(&mut stream, usize::MAX)).await.context("no gap was reported")??;
+    // The pause is known once the first frame after the gap arrives.
     let paused = status.wait_for(|now| now.last_pause.is_some());
-    let pause = tokio::time::timeout(BOUND, paused).await.context("no pause is told")??.last_pause;
-    assert!(pause.is_some_and(|pause| pause > Duration::from_millis(100)), "{pause:?}, though the camera was away");
+    let pause = tokio::time::timeout(BOUND, paused).await.context("no pause was reported")??.last_pause;
+    assert!(pause.is_some_and(|pause| pause > Duration::from_millis(100)), "{pause:?} is too short for a camera restart");
     camera.process.kill();
     let _camera = Camera::start(CAMERA, CameraKind::H265, &to, scene.fleet.logs.path())?;
     let other_tracks = async {
@@ -145,7 +145,7 @@ async fn a_camera_that_restarts_is_followed_and_one_with_another_codec_is_told()
             }
         }
     };
-    let error = tokio::time::timeout(BOUND, other_tracks).await.context("nothing says that they are others")?;
+    let error = tokio::time::timeout(BOUND, other_tracks).await.context("the track change was not reported")?;
     assert!(matches!(&error, Error::TracksChanged(what) if what.contains("h265")), "{error}");
     assert!(stream.next().await.is_none());
     Ok(())
@@ -163,12 +163,12 @@ async fn user_and_password_open_what_is_closed_to_others() -> Result<()> {
     let mut stream = Stream::open(config("ann:se%2Bcret@")).await?;
     assert!(matches!(stream.next().await, Some(Ok(Item::Frame(_)))));
     stream.close().await;
-    // The server waits before it refuses, and is not asked for as long as a camera may take.
+    // Rejected credentials must fail the open long before `open_timeout`, although the server delays its rejection.
     let open_timeout = Duration::from_secs(600);
     let opening = Stream::open(StreamConfig { open_timeout, ..config("ann:wrong@") });
     let refused = tokio::time::timeout(BOUND, opening).await?.expect_err("refused");
     let said = refused.to_string();
-    assert!(said.starts_with("the stream cannot be opened: the server refuses this user and password (401)"), "{said}");
+    assert!(said.starts_with("the stream cannot be opened: the server rejected the user and password (401)"), "{said}");
     Ok(())
 }
 
@@ -194,12 +194,12 @@ async fn a_candidate_that_is_not_there_is_passed_over() -> Result<()> {
     Ok(())
 }
 
-/// An address that answers no connection, as behind a firewall, while it is held.
+/// Makes `address` ignore connection attempts, like a firewall, for as long as the result is kept.
 async fn silent(address: SocketAddr) -> Result<(TcpListener, Vec<TcpStream>)> {
     let socket = TcpSocket::new_v4()?;
     socket.bind(address)?;
     let (listener, mut waiting) = (socket.listen(1)?, Vec::new());
-    // Nobody accepts them: once there is no place left, the kernel lets more wait without a word.
+    // Fill the listen backlog, after which the kernel silently drops further attempts.
     while let Ok(connected) = tokio::time::timeout(Duration::from_millis(300), TcpStream::connect(address)).await {
         waiting.push(connected?);
     }
@@ -223,7 +223,7 @@ async fn a_worker_that_cannot_reach_any_node_itself_moves_through_the_balancer_i
     let ordered = Instant::now();
     scene.agent.say("a", EventKind::DrainMove(order));
     worker.leg_after(&leg).await?;
-    // One after another they would take 40 s, and a drain waits for 30.
+    // Trying all candidates in turn would take 40 s, but a drain waits only 30 s.
     assert!(ordered.elapsed() < Duration::from_secs(30), "{:?}", ordered.elapsed());
     let report = scene.agent.report().await?;
     assert!(matches!(report, WorkerReport::Moved { to: None, .. }), "{report:?}");
@@ -260,7 +260,7 @@ async fn an_application_that_is_behind_still_moves_and_loses_nothing() -> Result
     scene.agent.wait_for_listeners(1).await?;
     assert!(matches!(stream.next().await, Some(Ok(Item::Frame(_)))));
     let leg = stream.leg().context("it reads")?;
-    // Nothing is fetched from here on: reading stops, and that must not be taken for a dead leg.
+    // The application stops reading here. The resulting pause must not be mistaken for a dead leg.
     let order = scene.fleet.order("d1", "a", &["b"], CAMERA, WORKER, &leg);
     scene.agent.say("a", notice(&order));
     let report = scene.agent.report().await?;
@@ -269,11 +269,11 @@ async fn an_application_that_is_behind_still_moves_and_loses_nothing() -> Result
     let gives_up = status.wait_for(|now| now.leg.as_ref() != Some(&leg));
     let gives_up = tokio::time::timeout(Duration::from_secs(10), gives_up).await;
     assert!(gives_up.is_err(), "the leg was given up while the application was behind");
-    // A node must be able to drain all the same.
+    // The node must still be able to drain.
     scene.agent.say("a", EventKind::DrainMove(order));
     let report = scene.agent.report().await?;
     assert!(matches!(report, WorkerReport::Moved { .. }), "{report:?}");
-    // More than can have waited, so that the handover is among them.
+    // Read more frames than can be queued, so that they include the handover.
     for _ in 0..500 {
         match tokio::time::timeout(BOUND, stream.next()).await?.context("a frame")?? {
             Item::Frame(_) => {}
@@ -294,7 +294,7 @@ async fn an_application_that_is_behind_has_a_leg_again_after_all_were_lost() -> 
     assert!(matches!(stream.next().await, Some(Ok(Item::Frame(_)))));
     let leg = stream.leg().context("it reads")?;
     let mut status = stream.watch();
-    // Nothing is fetched from here on. The new node hangs, so the move lasts, and the old one dies meanwhile.
+    // The application stops reading here. The new node is frozen, so the move is still pending when the old node dies.
     let order = scene.fleet.order("d1", "a", &["b"], CAMERA, WORKER, &leg);
     scene.balancer.point_to(scene.fleet.nodes["b"].rtsp);
     scene.fleet.nodes.get_mut("b").context("a node")?.process.freeze();
@@ -319,7 +319,7 @@ async fn a_stream_that_never_comes_is_a_clear_error_in_time() -> Result<()> {
         ..StreamConfig::new(CAMERA, WORKER, format!("rtsp://{nobody}"), "lab")
     };
     let begun = Instant::now();
-    let error = Stream::open(config).await.expect_err("nobody is there");
+    let error = Stream::open(config).await.expect_err("nothing listens at this address");
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
     assert!(matches!(error, Error::NotOpened { .. }));
     let text = error.to_string();

@@ -1,4 +1,5 @@
-//! The worker library on real media servers: planned moves lose nothing, faults are bridged and told.
+//! Tests the worker library against real media servers. Planned moves must lose nothing, and failures must be recovered
+//! from and reported.
 
 mod moves;
 mod tracks;

@@ -1,4 +1,4 @@
-//! Planned moves between real servers lose nothing, whichever way the order comes; a crash is bridged and told.
+//! Checks that planned moves between real servers lose no frames, for several kinds of camera.
 
 use anyhow::{Context as _, Result};
 use mtxfleet_ai_client::StreamConfig;
@@ -9,12 +9,11 @@ use mtxfleet_wire::{EventKind, WorkerReport};
 use crate::reader::{Outcome, Worker};
 use crate::support::{Agent, Balancer, Fleet, TOKEN, back, media_server, notice};
 
-/// Frames of 40 ms that are seen between two moves.
+/// The number of frames (40 ms each) received between two moves.
 const BETWEEN: usize = 40;
 
-/// The design's bound on the extra pause: skew between the legs, two frame intervals and 50 ms. The servers are on one
-/// machine, so the skew is small; what a machine under load adds is allowed for. When the machine itself stands still, so does
-/// the picture at the ingestion node: that is allowed for, too.
+/// The allowed extra pause. The design limit is the skew between legs plus two frame intervals plus 50 ms, and this
+/// value adds a margin for a loaded machine. The test also adds any pause seen at the ingestion node itself.
 const EXTRA_PAUSE_MS: u64 = 500;
 
 fn config(stream: &str, worker: &str, balancer: &Balancer, agent: &Agent) -> StreamConfig {
@@ -32,14 +31,14 @@ fn worker_name(stream: &str) -> String {
 fn assert_whole(name: &str, outcome: &Outcome, moves: u64) {
     let Outcome { comparison, counters, audio_differences, got } = outcome;
     assert!(comparison.is_perfect(), "{name}: {comparison:?}, {counters:?}");
-    assert_eq!(got.gaps, [], "{name}: a gap was told where nothing is missing");
+    assert_eq!(got.gaps, [], "{name}: a gap was reported although nothing is missing");
     assert_eq!(got.error, None, "{name}");
     assert_eq!((counters.handovers, counters.unproven_handovers), (moves, 0), "{name}: {counters:?}");
     assert_eq!(counters.lost_packets, 0, "{name}");
     assert_eq!(*audio_differences, 0, "{name}: audio");
 }
 
-/// Moves a worker to `to` as a draining node would, and gives the extra pause that it reports.
+/// Moves a worker to `to` as a draining node would, and returns the extra pause that the worker reports.
 async fn move_to(
     fleet: &Fleet,
     agent: &mut Agent,
@@ -84,7 +83,7 @@ async fn moves_there_and_back_lose_nothing_whatever_the_camera_sends() -> Result
         let balancer = Balancer::start(&mut fleet.addresses, fleet.nodes["a"].rtsp).await?;
         around.push((kind, balancer, Agent::start(&mut fleet.addresses).await?));
     }
-    // Side by side: most of it is waiting for keyframes.
+    // Run the cameras concurrently, because most of the time is spent waiting for keyframes.
     let moved = around.into_iter().map(|(kind, balancer, agent)| there_and_back(&fleet, kind, balancer, agent));
     futures::future::try_join_all(moved).await.map(drop)
 }
@@ -106,7 +105,7 @@ async fn there_and_back(fleet: &Fleet, kind: CameraKind, balancer: Balancer, mut
     eprintln!("{kind:?}: {:?}, extra pauses {pauses:?} ms", outcome.comparison);
     assert_whole(&name, &outcome, 3);
     let bound = EXTRA_PAUSE_MS + outcome.comparison.camera_pause_ms;
-    // One server without a processor for a moment holds up one move, not most of them.
+    // Check the median, because a briefly starved server can delay a single move.
     pauses.sort_unstable();
     assert!(pauses[1] <= bound, "{name}: {pauses:?} ms");
     assert!(outcome.got.keyframe_with_parameters, "{name}: a decoder could not start at a keyframe");

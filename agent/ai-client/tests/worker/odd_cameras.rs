@@ -1,5 +1,4 @@
-//! Cameras, and servers, that do what they should not: whatever it is, frames come whole and in order, and where some
-//! are missing the stream says so.
+//! Tests misbehaving cameras and servers. Frames must arrive complete and in order, and every gap must be reported.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use tokio::task::JoinHandle;
 
 use crate::faults::{BOUND, CAMERA, WORKER};
 
-/// Faster than cameras are, to save time.
+/// The frame interval. It is shorter than a real camera's, to save time.
 const INTERVAL: Duration = Duration::from_millis(15);
 
 fn video() -> Media {
@@ -27,7 +26,7 @@ fn video() -> Media {
     Media { media: "video", payload_type: 96, rtpmap: Some("H264/90000"), fmtp }
 }
 
-/// A live camera: what `sends` makes of each picture's packets goes to whoever plays then.
+/// A scripted live camera. The `sends` callback returns each frame's timestamp and may alter the packetizer.
 pub struct Odd {
     server: Arc<ScriptedServer>,
     task: JoinHandle<()>,
@@ -49,7 +48,7 @@ impl Odd {
         let task = tokio::spawn(async move {
             let mut packets = Packetiser { payload_type: 96, sequence: 65_000, ssrc: 1 };
             let mut due = tokio::time::interval(interval);
-            // On a busy machine it would else send more at once than the server keeps for who reads.
+            // Do not catch up on missed ticks, because a burst could overflow the server's queue.
             due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             for number in 0.. {
                 due.tick().await;
@@ -83,12 +82,13 @@ pub fn steady(number: u64) -> u32 {
     (number as u32).wrapping_mul(1_350)
 }
 
-/// Reads until this picture. How many are missing.
+/// Reads up to frame `end` and returns the number of missing frames.
 async fn read_until(stream: &mut Stream, end: u64) -> Result<u64> {
     read_while(stream, |number| number < end).await
 }
 
-/// Reads on: each picture whole, in order, once, and what is missing is told. How many are missing.
+/// Reads while the callback returns true, and returns the number of missing frames. Checks that frames are intact,
+/// unique and in order, and that gaps are reported.
 async fn read_while(stream: &mut Stream, mut goes_on: impl FnMut(u64) -> bool) -> Result<u64> {
     let (mut before, mut told, mut missing): (Option<u64>, bool, u64) = (None, false, 0);
     loop {
@@ -96,10 +96,10 @@ async fn read_while(stream: &mut Stream, mut goes_on: impl FnMut(u64) -> bool) -
             Item::Discontinuity(_) => told = true,
             Item::Frame(frame) => {
                 let bytes = frame.data.annex_b().context("H.264")?;
-                let number = counter_of_picture(bytes).context("a damaged picture")?;
+                let number = counter_of_picture(bytes).context("a damaged frame")?;
                 let expected = before.map_or(number, |before| before + 1);
                 anyhow::ensure!(number >= expected, "{number} after {before:?}");
-                anyhow::ensure!(number == expected || told, "{expected} to {number} are missing, and nothing says so");
+                anyhow::ensure!(number == expected || told, "frames {expected} to {number} are missing without a discontinuity");
                 missing += number - expected;
                 (before, told) = (Some(number), false);
                 if !goes_on(number) {
@@ -116,12 +116,12 @@ async fn a_camera_that_sends_every_packet_twice_is_read_on_one_connection() -> R
     let mut stream = camera.open().await?;
     let leg: Option<LegId> = stream.leg();
     assert_eq!(read_until(&mut stream, 120).await?, 0);
-    assert_eq!(stream.leg(), leg, "it did not come back, it stayed");
+    assert_eq!(stream.leg(), leg, "the leg did not change");
     assert_eq!(stream.close().await.lost_packets, 0);
     Ok(())
 }
 
-/// Carries a connection to a scripted server, whose stream has a title in Latin-1 then.
+/// Proxies a connection to a scripted server and inserts a Latin-1 character into the SDP's session name.
 async fn carry(client: TcpStream, server: SocketAddr) -> Result<()> {
     let (mut asks, mut hears) = client.into_split();
     let (mut says, mut asked) = TcpStream::connect(server).await?.into_split();
@@ -157,30 +157,31 @@ async fn a_camera_that_names_itself_in_latin_1_is_read() -> Result<()> {
     Ok(())
 }
 
-/// As one that films a building site, three pictures a minute, with the default of 6 s.
+/// A scaled-down version of a time-lapse camera that sends three frames per minute, against the default
+/// `silence_timeout` of 6 s.
 #[tokio::test]
 async fn a_camera_with_long_pauses_between_its_pictures_is_not_taken_for_dead() -> Result<()> {
     let interval = Duration::from_millis(300);
     let camera = Odd::with_interval(interval, |number, _| 27_000 * number as u32, 1).await?;
     let mut stream = Stream::open(StreamConfig { silence_timeout: interval / 2, ..camera.config() }).await?;
-    // Until it is known how slow it is.
+    // Read until the library has learned the frame interval.
     read_until(&mut stream, 6).await?;
-    // On a starved machine a picture may come so late that the leg is rightly given up, but not every time.
+    // On a starved machine, a late frame can legitimately end the leg, so allow several attempts.
     for end in [20, 34, 48, 62, 76] {
         let leg = stream.leg();
         if read_until(&mut stream, end).await? == 0 && stream.leg() == leg {
             return Ok(());
         }
     }
-    panic!("it was connected to anew each time")
+    panic!("the stream reconnected in every attempt")
 }
 
-/// As one that films a building site, with the default of 15 s.
+/// A scaled-down version of a time-lapse camera, against the default `open_timeout` of 15 s.
 #[tokio::test]
 async fn a_stream_whose_next_picture_comes_late_is_opened_all_the_same() -> Result<()> {
     let interval = Duration::from_secs(2);
     let camera = Odd::with_interval(interval, |number, _| 180_000 * number as u32, 1).await?;
-    // Nobody reads yet when the first picture is sent.
+    // The first frame is sent before the stream connects, so the stream must wait for the second.
     let mut stream = Stream::open(StreamConfig { open_timeout: interval / 2, ..camera.config() }).await?;
     assert_eq!(read_until(&mut stream, 2).await?, 0);
     Ok(())
@@ -192,7 +193,7 @@ async fn a_clock_that_jumps_back_or_ahead_costs_no_frame() -> Result<()> {
         0..40 => steady(number),
         40..80 => steady(number).wrapping_sub(900_000),
         80..110 => steady(number).wrapping_add(1 << 31),
-        // A camera whose clock stands still and then goes on in another rate.
+        // The clock almost stops and then runs at a different rate.
         _ => 7 + number as u32,
     };
     let camera = Odd::start(jumps, 1).await?;
@@ -209,7 +210,7 @@ async fn a_camera_that_changes_its_ssrc_or_counts_anew_is_followed_and_what_is_m
         |packets| packets.sequence = packets.sequence.wrapping_add(20_000),
         |packets| *packets = Packetiser { payload_type: 96, sequence: 9, ssrc: 77 },
     ];
-    // Each comes once the worker has read on behind the one before, however long a busy machine needs for that.
+    // Apply each change only after the worker has read past the previous one, however slow the machine is.
     let (read, changed) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let (seen, at, mut left) = (Arc::clone(&read), Arc::clone(&changed), CHANGES.into_iter());
     let changes = move |number: u64, packets: &mut Packetiser| {
@@ -229,7 +230,7 @@ async fn a_camera_that_changes_its_ssrc_or_counts_anew_is_followed_and_what_is_m
         changed.load(Relaxed) < u64::MAX / 2
     });
     let missing = all.await?;
-    eprintln!("{missing} pictures are missing, which was told");
+    eprintln!("{missing} frames are missing, and all gaps were reported");
     Ok(())
 }
 

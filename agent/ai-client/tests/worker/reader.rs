@@ -1,4 +1,4 @@
-//! A worker under test: fetches what its stream gives, and is held against what the camera sent, by content.
+//! A test worker that consumes its stream and compares the frames, by content, with what the camera sent.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -12,10 +12,10 @@ use mtxfleet_wire::StitchCounters;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
-/// What the worker got last may be on its way to the camera's own readers for so long.
+/// How long to wait for the reference readers to receive the worker's last frame.
 const LEVEL_WITHIN: Duration = Duration::from_secs(10);
 
-/// What the worker got.
+/// Everything that the worker received.
 #[derive(Default)]
 pub struct Got {
     pub video: Vec<Arrival>,
@@ -23,12 +23,12 @@ pub struct Got {
     pub audio: Vec<i64>,
     pub gaps: Vec<Discontinuity>,
     pub with_wall_time: usize,
-    /// A keyframe had a sequence parameter set before it.
+    /// True if any keyframe included a sequence parameter set.
     pub keyframe_with_parameters: bool,
     pub error: Option<String>,
 }
 
-/// One worker on one camera, with plain readers at the ingestion node beside it.
+/// One worker on one camera, with reference readers at the ingestion node.
 pub struct Worker {
     pub status: watch::Receiver<Status>,
     pub got: Arc<Mutex<Got>>,
@@ -38,11 +38,11 @@ pub struct Worker {
     truth_packets: PacketReader,
 }
 
-/// How a worker did.
+/// The result of comparing a worker with the reference readers.
 pub struct Outcome {
     pub comparison: Comparison,
     pub counters: StitchCounters,
-    /// Audio packets of the camera between the worker's first and last one that it did not get, and others it got.
+    /// The number of audio frames that differ from the reference between the worker's first and last frame.
     pub audio_differences: usize,
     pub got: Got,
 }
@@ -51,7 +51,7 @@ impl Worker {
     /// Opens the stream once the camera is seen at the ingestion node.
     pub async fn start(config: StreamConfig, truth_url: &str) -> Result<Self> {
         let truth = wait_for("the camera", PATIENCE, async || {
-            // A plain reader does not try again.
+            // A plain reader does not retry, so create a new one for each attempt.
             let reader = PlainReader::start(truth_url);
             let there = reader.wait_for(5, Duration::from_secs(5)).await;
             if there { Ok(reader) } else { Err(reader.ended().unwrap_or_default()) }
@@ -99,9 +99,10 @@ impl Worker {
         self.status.borrow().leg.clone()
     }
 
-    /// The leg once it is another than `old`.
+    /// Waits for a leg other than `old` and returns it.
+    ///
     /// # Errors
-    /// When the old leg still delivers after [`PATIENCE`].
+    /// Fails if the old leg is still delivering after [`PATIENCE`].
     pub async fn leg_after(&mut self, old: &LegId) -> Result<LegId> {
         let other = |status: &Status| status.leg.as_ref().is_some_and(|leg| leg != old);
         let waited = tokio::time::timeout(PATIENCE, self.status.wait_for(other)).await;
@@ -120,9 +121,9 @@ impl Worker {
             let video = last.0.is_none_or(|hash| self.truth.frames().iter().rev().any(|frame| frame.hash == hash));
             let is_last = |packet: &SeenPacket| packet.track == 1 && Some(packet.rtp_timestamp) == last.1;
             let audio = last.1.is_none() || self.truth_packets.packets().iter().rev().any(is_last);
-            if video && audio { Ok(()) } else { Err("not level yet") }
+            if video && audio { Ok(()) } else { Err("the reference readers have not caught up") }
         });
-        // Frames that the camera never sent are found below.
+        // Ignore a timeout here. The comparison below detects frames that the camera never sent.
         drop(level.await);
         let truth: Vec<Arrival> = self.truth.stop().await.into_iter().map(Arrival::from).collect();
         let packets = self.truth_packets.stop().await;
@@ -158,14 +159,14 @@ impl Got {
     }
 }
 
-/// Audio frames have one time each; every one between the first and the last must have come, once and in order.
+/// Counts the differences between sent and received audio timestamps, from the first received frame to the last.
 fn differences(sent: &[u32], got: &[i64]) -> usize {
     let got: Vec<u32> = got.iter().map(|time| *time as u32).collect();
     let (Some(first), Some(last)) = (got.first(), got.last()) else { return 0 };
     let from = sent.iter().position(|time| time == first);
     let to = sent.iter().rposition(|time| time == last);
     let (Some(from), Some(to)) = (from, to) else { return usize::MAX };
-    // A frame of several packets has its time several times in a row.
+    // A frame of several packets repeats its timestamp.
     let mut expected = sent[from..=to].to_vec();
     expected.dedup();
     expected.iter().zip(&got).filter(|(a, b)| a != b).count() + expected.len().abs_diff(got.len())

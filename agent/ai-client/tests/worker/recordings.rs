@@ -1,4 +1,4 @@
-//! Recordings that cannot be had, or are none: live frames go on, and what is missing is told.
+//! Tests unavailable and invalid recordings. Live frames must resume, and the gap must be reported.
 
 use std::time::{Duration, Instant};
 
@@ -14,28 +14,28 @@ use tokio::net::TcpListener;
 
 use crate::faults::{BOUND, Scene};
 
-/// How the agent's recordings are.
+/// The way in which the mock agent's recordings fail.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// There are none.
+    /// No recordings are listed.
     Nothing,
-    /// The list is there, the recording is not.
+    /// A recording is listed, but downloading it returns 404.
     NotFound,
     ServerError,
     Refused,
     NeverAnswers,
-    /// Begins, and then nothing comes.
+    /// The download starts and then stalls.
     Stalls,
     NoMp4,
-    /// Cut off in the middle of a box.
+    /// The file ends in the middle of a box.
     Truncated,
-    /// Another kind of box, larger than any memory.
+    /// The file declares an enormous box.
     Huge,
 }
 
 const LISTED: &str = r#"{"stream":"cam1","spans":[{"node":"i1","start":0,"seconds":99999999999.0}]}"#;
 
-/// An agent whose recordings are so.
+/// Starts a mock agent whose recordings fail with `fault`.
 async fn agent(fault: Fault, port: std::net::SocketAddr) -> Result<String> {
     let list = move || async move {
         match fault {
@@ -71,7 +71,7 @@ async fn agent(fault: Fault, port: std::net::SocketAddr) -> Result<String> {
 
 #[tokio::test]
 async fn a_recording_that_cannot_be_had_delays_live_frames_for_a_bounded_time_and_the_gap_is_told() -> Result<()> {
-    let Some(mut scene) = Scene::start("worker library: recordings that cannot be had").await? else { return Ok(()) };
+    let Some(mut scene) = Scene::start("worker library: unavailable recordings").await? else { return Ok(()) };
     let faults = [
         Fault::Nothing,
         Fault::NotFound,
@@ -99,9 +99,9 @@ async fn a_recording_that_cannot_be_had_delays_live_frames_for_a_bounded_time_an
     for (_, worker) in &workers {
         let mut status = worker.status.clone();
         let lost = tokio::time::timeout(BOUND, status.wait_for(|status| status.leg.is_none())).await;
-        lost.context("the leg is there yet")??;
+        lost.context("the leg is still open")??;
     }
-    // So that frames are missed for sure.
+    // Wait long enough that frames are certainly missed.
     tokio::time::sleep(Duration::from_millis(300)).await;
     scene.balancer.point_to(scene.fleet.nodes["b"].rtsp);
     let back = Instant::now();

@@ -1,4 +1,5 @@
-//! Notices come through an agent, and through Redis while no agent tells any. Reports go through Redis while it is there.
+//! Tests the choice between agents and Redis. Notices come from an agent, or from Redis if no agent is available.
+//! Reports go to Redis while it is reachable.
 
 use anyhow::{Context as _, Result};
 use mtxfleet_ai_client::StreamConfig;
@@ -14,12 +15,12 @@ use crate::support::{back, event, notice};
 
 pub(crate) struct Redis {
     pub process: Process,
-    /// For a worker, with the user that is shipped for them.
+    /// The URL for a worker, using the documented `worker` ACL user.
     pub url: String,
     address: std::net::SocketAddr,
 }
 
-/// As an operator makes it, for the fleet of these tests.
+/// Returns the documented ACL rules for the `worker` user, adapted to the test fleet.
 fn worker_user() -> Vec<String> {
     let users = include_str!("../../../../docs/ref/redis-users.acl").replace("{fleet}", "{lab}");
     let user = users.lines().find(|user| user.starts_with("user worker")).expect("it has one").to_owned();
@@ -60,13 +61,14 @@ impl Redis {
     }
 }
 
-/// A node of the fleet, without which no agent reads there: workers tell agents then, and wait for them at their first start.
+/// Registers a node in Redis. Without one, workers assume that no agent uses this Redis, so they report to agents and
+/// delay their first start.
 pub(crate) async fn a_node(redis: &mut redis::aio::MultiplexedConnection) -> Result<()> {
     let _: () = redis.hset(RegistryKeys::new(&"lab".parse()?).nodes(), "a", "{}").await?;
     Ok(())
 }
 
-/// The reports in Redis, once there are `count`.
+/// Waits for `count` reports in Redis and returns them.
 async fn reports(
     redis: &mut redis::aio::MultiplexedConnection,
     keys: &RegistryKeys,
@@ -87,7 +89,7 @@ fn json(event: &FleetEvent) -> Result<String> {
     Ok(serde_json::to_string(event)?)
 }
 
-/// Only who hears of nothing by an agent listens there.
+/// Returns the number of subscribers to the event channel. A worker subscribes only while no agent is available.
 async fn subscribers(redis: &mut redis::aio::MultiplexedConnection, keys: &RegistryKeys) -> Result<u32> {
     let (_, count): (String, u32) = redis::cmd("PUBSUB").arg("NUMSUB").arg(keys.events()).query_async(redis).await?;
     Ok(count)
@@ -123,11 +125,11 @@ async fn notices_come_by_an_agent_and_by_redis_once_none_takes_listeners() -> Re
     .await?;
     assert_eq!((record.worker.as_str(), record.stream.as_str()), (WORKER, CAMERA));
 
-    // By pub/sub.
+    // Deliver a notice through pub/sub.
     scene.agent.take_listeners(false);
     wait_for("the worker to subscribe", BOUND, async || {
         let count = subscribers(&mut redis, &keys).await?;
-        anyhow::ensure!(count > 0, "nobody listens");
+        anyhow::ensure!(count > 0, "no subscribers");
         Ok(())
     })
     .await?;
@@ -136,14 +138,14 @@ async fn notices_come_by_an_agent_and_by_redis_once_none_takes_listeners() -> Re
     let _: u32 = redis.publish(keys.events(), json(&event("b", notice(&order)))?).await?;
     let told = reports(&mut redis, &keys, 3).await?;
     assert!(matches!(&told[2], WorkerReport::Acknowledged { leg: of, .. } if *of == leg), "{told:?}");
-    // By the log alone, as for a worker that was away when it was published.
+    // Deliver a command only through the log, as if the worker had been disconnected when it was published.
     let _: String =
         redis.xadd(keys.event_log(), "*", &[("event", json(&event("b", EventKind::DrainMove(order)))?)]).await?;
     let leg = worker.leg_after(&leg).await?;
     let told = reports(&mut redis, &keys, 4).await?;
     assert!(matches!(&told[3], WorkerReport::Moved { new_leg, to: Some(_), .. } if *new_leg == leg), "{told:?}");
 
-    // Without Redis reports go to the agent, too.
+    // Without Redis, reports go to the agent.
     server.process.kill();
     scene.agent.take_listeners(true);
     scene.agent.wait_for_listeners(2).await?;
@@ -174,7 +176,7 @@ async fn who_has_a_redis_for_checkpoints_alone_reports_to_the_agents() -> Result
 
 #[tokio::test]
 async fn an_order_by_redis_leads_to_no_node_that_the_agent_does_not_know() -> Result<()> {
-    let Some(mut scene) = Scene::start("worker library: an order that no agent vouches for").await? else {
+    let Some(mut scene) = Scene::start("worker library: a command that no agent confirms").await? else {
         return Ok(());
     };
     let Some(server) = Redis::start(&mut scene).await? else { return Ok(()) };
@@ -184,7 +186,7 @@ async fn an_order_by_redis_leads_to_no_node_that_the_agent_does_not_know() -> Re
     let mut worker = scene.worker(StreamConfig { redis: Some(server.url.clone()), ..scene.config.clone() }).await?;
     worker.wait_for_frames(25).await?;
     let leg = worker.leg().context("it reads")?;
-    // Whoever listens there is shown no login.
+    // This listener must never receive a connection, which would expose the worker's credentials.
     let stranger = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let mut order = scene.order("d1", &worker)?;
     order.legs[0].candidates[0].rtsp = stranger.local_addr()?.to_string();
@@ -195,7 +197,7 @@ async fn an_order_by_redis_leads_to_no_node_that_the_agent_does_not_know() -> Re
     let told = reports(&mut redis, &keys, 1).await?;
     assert!(matches!(&told[0], WorkerReport::Moved { new_leg: of, to: None, .. } if *of == new_leg), "{told:?}");
     let came = tokio::time::timeout(std::time::Duration::from_millis(100), stranger.accept()).await;
-    assert!(came.is_err(), "it went there");
+    assert!(came.is_err(), "the worker connected to the unknown node");
     assert!(worker.finish().await?.comparison.is_perfect());
     Ok(())
 }
@@ -250,7 +252,7 @@ async fn reports_that_every_agent_refuses_are_dropped_and_reading_goes_on() -> R
     })
     .await?;
     worker.wait_for_frames(worker.frames() + 50).await?;
-    assert_eq!(scene.agent.refused(), 1, "it asks again and again");
+    assert_eq!(scene.agent.refused(), 1, "the rejected report was retried");
     assert!(scene.agent.reports.try_recv().is_err());
     assert!(worker.finish().await?.comparison.is_perfect());
     Ok(())

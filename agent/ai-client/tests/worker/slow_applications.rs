@@ -1,4 +1,5 @@
-//! Applications that are slower than their camera: every frame comes late, or the newest come and what is left out is told.
+//! Tests applications that are slower than their camera. They receive either every frame late, or recent frames with
+//! the skipped ones counted.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use mtxfleet_tests::stamped::counter_of_picture;
 use crate::faults::BOUND;
 use crate::odd_cameras::{Odd, steady};
 
-/// What the application does with each picture takes as long as some pictures of the camera.
+/// The simulated processing time per frame, which is several frame intervals.
 const WORK: Duration = Duration::from_millis(60);
 
 #[tokio::test]
@@ -21,11 +22,11 @@ async fn who_asks_for_the_newest_goes_on_at_keyframes_and_every_frame_is_given_o
     while skipped < 100 {
         let item = tokio::time::timeout(BOUND, stream.next()).await?.context("the stream is over")??;
         let Item::Frame(frame) = item else { panic!("{item:?}, though nothing is missing") };
-        let number = counter_of_picture(frame.data.annex_b().context("H.264")?).context("a damaged picture")?;
+        let number = counter_of_picture(frame.data.annex_b().context("H.264")?).context("a damaged frame")?;
         if let Some(before) = before {
             assert_eq!(number, before + 1 + frame.skipped, "after {before}");
         }
-        assert!(frame.skipped == 0 || frame.keyframe, "a decoder cannot go on at {number}");
+        assert!(frame.skipped == 0 || frame.keyframe, "a decoder cannot resume at {number}");
         (before, skipped) = (Some(number), skipped + frame.skipped);
         tokio::time::sleep(WORK).await;
     }
@@ -44,14 +45,14 @@ async fn who_does_not_ask_gets_every_frame_and_is_said_to_fall_behind() -> Resul
     loop {
         tokio::select! {
             behind = &mut behind => {
-                assert_eq!(behind.context("nobody says so")??.skipped, 0);
+                assert_eq!(behind.context("no lag was reported")??.skipped, 0);
                 return Ok(());
             }
             () = tokio::time::sleep(WORK) => {}
         }
         let item = tokio::time::timeout(BOUND, stream.next()).await?.context("the stream is over")??;
         let Item::Frame(frame) = item else { panic!("{item:?}, though nothing is missing") };
-        let number = counter_of_picture(frame.data.annex_b().context("H.264")?).context("a damaged picture")?;
+        let number = counter_of_picture(frame.data.annex_b().context("H.264")?).context("a damaged frame")?;
         assert!(before.is_none_or(|before| number == before + 1), "{number} after {before:?}");
         before = Some(number);
     }

@@ -1,5 +1,5 @@
-//! A small fleet for the worker library: one ingestion server, two distribution servers that pull from it on demand,
-//! a load balancer whose direction the test sets, and an agent that says what the test tells it to.
+//! A small test fleet for the worker library. It has one ingestion server, two distribution servers that pull from it
+//! on demand, a load balancer that the test controls, and a scripted agent.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 
 pub use mtxfleet_tests::scripted_agent::{Agent, TOKEN, back, event, notice};
 
-/// The real server, else the stand-in; a loud skip where that is not built either.
+/// Finds MediaMTX, or else the mock server. If neither exists, reports the test as skipped.
 pub fn media_server(what: &str) -> Option<server_binary::ServerBinary> {
     let found = server_binary::find_real().unwrap_or_else(|error| panic!("{error:#}"));
     let found = found.or_else(|_| server_binary::find_stand_in());
@@ -30,7 +30,7 @@ pub fn media_server(what: &str) -> Option<server_binary::ServerBinary> {
     found.ok()
 }
 
-/// A media server.
+/// A running MediaMTX or mock server.
 pub struct Server {
     pub rtsp: SocketAddr,
     pub api: SocketAddr,
@@ -38,8 +38,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a server with RTSP and API and nothing else, and with the queue that rendered configurations have; `more` is the
-    /// rest of its configuration.
+    /// Starts a server with only RTSP and the API enabled, and the same write queue size as rendered configurations.
+    /// `more` is appended to its configuration.
     pub fn start(
         binary: &server_binary::ServerBinary,
         name: &str,
@@ -58,7 +58,7 @@ impl Server {
         Ok(Self { rtsp, api, process: recipe.start(logs)? })
     }
 
-    /// The sessions that read, as `query` says: `worker=ID&leg=UUID`.
+    /// Returns the URL query (`worker=ID&leg=UUID`) of each reading session.
     pub async fn readers(&self) -> Result<Vec<String>> {
         let url = format!("http://{}/v3/rtspsessions/list", self.api);
         let list: serde_json::Value = reqwest::get(url).await?.error_for_status()?.json().await?;
@@ -68,13 +68,14 @@ impl Server {
     }
 }
 
-/// A camera with a keyframe every second, half as far apart as ffmpeg's of the lab: most tests wait for keyframes.
+/// Starts a camera with a keyframe every second. That is twice as often as the ffmpeg test cameras, because most tests
+/// wait for keyframes.
 pub async fn camera(server: SocketAddr, path: &str) -> Result<StampedCamera> {
     let kind = Kind { codec: VideoCodec::H264, b_frames: false, sound: false, metadata: false };
     StampedCamera::start(server, path, kind, Begin { sequence: 65_000, timestamp: u32::MAX - 90_000 }).await
 }
 
-/// Three servers; see the module.
+/// One ingestion server and the two distribution servers `a` and `b`.
 pub struct Fleet {
     pub addresses: Loopback,
     pub ingestion: Server,
@@ -84,7 +85,7 @@ pub struct Fleet {
 
 impl Fleet {
     pub async fn start(binary: &server_binary::ServerBinary) -> Result<Self> {
-        // Another part of the process may have installed it; reqwest needs one.
+        // reqwest needs a crypto provider. Another test may already have installed it.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut addresses = Loopback::next();
         let logs = tempfile::tempdir()?;
@@ -101,7 +102,7 @@ impl Fleet {
         Ok(Self { addresses, ingestion, nodes, logs })
     }
 
-    /// The order to move `leg` away from `from`, to `to`.
+    /// Builds the command that moves `leg` from node `from` to one of the nodes `to`.
     pub fn order(&self, drain: &str, from: &str, to: &[&str], stream: &str, worker: &str, leg: &LegId) -> MoveOrder {
         let candidate = |node: &&str| Candidate {
             node: NodeId::new(*node).expect("valid"),
@@ -119,7 +120,7 @@ impl Fleet {
     }
 }
 
-/// Forwards TCP to whichever server is set: what a load balancer is to a worker.
+/// A TCP proxy that acts as the worker's load balancer.
 pub struct Balancer {
     pub address: SocketAddr,
     target: watch::Sender<SocketAddr>,
@@ -153,12 +154,12 @@ impl Balancer {
         Ok(Self { address, target, cut, task })
     }
 
-    /// Ends all connections.
+    /// Closes all connections.
     pub fn cut(&self) {
         let _ = self.cut.send(());
     }
 
-    /// New connections go there; existing ones go on.
+    /// Sends new connections to `target`. Existing connections are unaffected.
     pub fn point_to(&self, target: SocketAddr) {
         self.target.send_replace(target);
     }

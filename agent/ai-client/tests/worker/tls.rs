@@ -1,4 +1,4 @@
-//! RTSPS and digest authentication, on MediaMTX itself: the stand-in has neither.
+//! Tests RTSPS and digest authentication. These tests need the real MediaMTX, because the mock server supports neither.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -32,7 +32,7 @@ fn openssl(folder: &Path, command: &str) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// An authority and a certificate of it for this address, in `folder`; the certificate's fingerprint.
+/// Creates a CA and a server certificate for `address` in `folder`. Returns the certificate's fingerprint.
 fn certificate(folder: &Path, address: SocketAddr) -> Result<String> {
     std::fs::write(folder.join("names"), format!("subjectAltName=IP:{}", address.ip()))?;
     openssl(folder, &format!("req -x509 {KEY} -keyout ca.key -out ca.crt -days 2 -subj /CN=authority"))?;
@@ -43,11 +43,11 @@ fn certificate(folder: &Path, address: SocketAddr) -> Result<String> {
     Ok(printed.trim().rsplit('=').next().context("no fingerprint")?.to_owned())
 }
 
-/// A camera at an ingestion server, and two servers that give it through TLS to who has a password.
+/// A camera at an ingestion server, and two servers that serve it over TLS with password authentication.
 struct Scene {
     addresses: Loopback,
     ingestion: Server,
-    /// Their RTSPS addresses.
+    /// The RTSPS addresses of the two distribution servers.
     nodes: [SocketAddr; 2],
     fingerprint: String,
     logs: tempfile::TempDir,
@@ -98,7 +98,7 @@ impl Scene {
         Trust::Authorities(self.logs.path().join("ca.crt"))
     }
 
-    /// The order to go from `a` to `b`.
+    /// Builds the command that moves `leg` from `a` to `b`.
     fn order(&self, leg: LegId) -> Result<MoveOrder> {
         let b = Candidate { node: NodeId::new("b")?, rtsp: self.nodes[1].to_string(), warm: false };
         let legs = vec![LegNotice {
@@ -177,7 +177,7 @@ async fn through_tls_a_worker_moves_without_loss_and_what_is_not_trusted_is_a_cl
     assert!(matches!(&report, WorkerReport::Moved { to: Some(node), .. } if node.as_str() == "b"), "{report:?}");
     worker.wait_for_frames(worker.frames() + 25).await?;
 
-    // Nodes that tell their plain ports: the stable URL comes before the next of them.
+    // If a node advertises a plain RTSP port, the stable URL is tried before the next node.
     let plain = TcpListener::bind((scene.nodes[0].ip(), 0)).await?;
     let candidate = |node: &str, rtsp: SocketAddr| -> Result<Candidate> {
         Ok(Candidate { node: NodeId::new(node)?, rtsp: rtsp.to_string(), warm: false })
@@ -202,11 +202,11 @@ async fn through_tls_a_worker_moves_without_loss_and_what_is_not_trusted_is_a_cl
     let trusted = |certificate: &str| std::fs::copy(scene.logs.path().join(certificate), &file);
     trusted("server.crt")?;
     let tls = Tls::new(&Trust::Authorities(file.clone()), &host).map_err(anyhow::Error::msg)?;
-    ensure!(tls.tunnel(&host, scene.nodes[0].port()).await.is_err(), "nobody vouches for it");
+    ensure!(tls.tunnel(&host, scene.nodes[0].port()).await.is_err(), "the certificate must not be trusted without its CA");
     trusted("ca.crt")?;
-    tls.tunnel(&host, scene.nodes[0].port()).await.context("its authority came while the program ran")?;
+    tls.tunnel(&host, scene.nodes[0].port()).await.context("the updated CA file is used without a restart")?;
 
-    // MediaMTX waits some seconds before it refuses a password.
+    // MediaMTX waits several seconds before it rejects a password.
     let refusal = async |config: StreamConfig| -> Result<String> {
         let config = StreamConfig { open_timeout: Duration::from_secs(20), ..config };
         Ok(Stream::open(config).await.err().context("it opened")?.to_string())
@@ -224,8 +224,8 @@ async fn through_tls_a_worker_moves_without_loss_and_what_is_not_trusted_is_a_cl
     )?;
     assert!(untrusted.contains("certificate") && untrusted.contains("UnknownIssuer"), "{untrusted}");
     assert!(other.contains("another certificate"), "{other}");
-    assert!(wrong.contains("refuses this user and password"), "{wrong}");
-    assert!(anonymous.contains("asks for user and password"), "{anonymous}");
-    assert!(plain_port.contains("does not answer in TLS"), "{plain_port}");
+    assert!(wrong.contains("rejected the user and password"), "{wrong}");
+    assert!(anonymous.contains("requires a user and password"), "{anonymous}");
+    assert!(plain_port.contains("did not respond to the TLS handshake"), "{plain_port}");
     Ok(())
 }

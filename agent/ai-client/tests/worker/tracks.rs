@@ -1,5 +1,5 @@
-//! Every kind of track goes through planned moves packet by packet: compared by content with what the ingestion server
-//! has, on the real server and on the stand-in.
+//! Checks that every kind of track survives planned moves. Packets are compared by content with the ingestion server's,
+//! on both MediaMTX and the mock server.
 
 use std::sync::{Arc, Mutex};
 
@@ -14,10 +14,10 @@ use mtxfleet_wire::{EventKind, WorkerReport};
 
 use crate::support::{Agent, Balancer, Fleet, TOKEN, back, notice};
 
-/// What a worker got of each track: hashes of payloads, in order.
+/// The payload hashes that a worker received on each track, in order.
 type Tracks = Vec<Vec<u64>>;
 
-/// One stream with a worker.
+/// One stream and the worker that reads it.
 struct Reading {
     stream: String,
     agent: Agent,
@@ -71,7 +71,7 @@ impl Reading {
         Ok(Self { stream: stream.to_owned(), agent, status, got, stop, task, truth, _balancer: balancer })
     }
 
-    /// Packets of the first track so far.
+    /// Returns the number of packets received on the first track.
     fn packets(&self) -> usize {
         self.got.lock().expect("unpoisoned").0[0].len()
     }
@@ -97,15 +97,15 @@ impl Reading {
         Ok(())
     }
 
-    /// Of each track, how many packets of the camera the worker got.
+    /// Checks the received packets against the camera's, and returns the packet count of each track.
     async fn held_against_the_camera(self) -> Result<Vec<usize>> {
         let _ = self.stop.send(());
         self.task.await??;
-        // What the worker got last may be on its way to the camera's own reader yet.
+        // The reference reader may not have received the worker's last packets yet.
         self.truth.wait_for(self.truth.packets().len() + 50, PATIENCE).await;
         let sent: Vec<SeenPacket> = self.truth.packets();
         let (got, gaps) = std::mem::take(&mut *self.got.lock().expect("unpoisoned"));
-        ensure!(gaps.is_empty(), "{}: gaps were told: {gaps:?}", self.stream);
+        ensure!(gaps.is_empty(), "{}: gaps were reported: {gaps:?}", self.stream);
         for (track, got) in got.iter().enumerate() {
             let sent: Vec<u64> = sent.iter().filter(|p| p.track == track).map(|packet| packet.payload_hash).collect();
             let begin = got.first().and_then(|_| sent.windows(got.len()).position(|window| window == got));
@@ -129,11 +129,11 @@ async fn every_kind_of_track_moves_whole(binary: &ServerBinary) -> Result<()> {
         .iter()
         .map(|kind| Camera::start(&format!("{kind:?}").to_lowercase(), *kind, &to.to_string(), fleet.logs.path()))
         .collect::<Result<_>>()?;
-    // Its metadata comes every 3.2 s, so that it says nothing while others move.
+    // This camera sends metadata every 3.2 s, so that track is idle during the moves.
     let begin = Begin { sequence: 65_500, timestamp: u32::MAX - 90_000 };
     let onvif = Kind { sound: true, metadata: true, ..Kind::nth(0) };
     let _stamped = StampedCamera::start(to, "onvif", onvif, begin).await?;
-    // Encoded live on a busy machine, H.265 does not come for minutes.
+    // Use pre-encoded H.265, because live encoding can take minutes to start on a busy machine.
     let h265 = Kind { codec: VideoCodec::H265, sound: true, metadata: false, b_frames: false };
     let _h265 = StampedCamera::start(to, "h265", h265, begin).await?;
     let mut around = Vec::new();
@@ -149,7 +149,7 @@ async fn every_kind_of_track_moves_whole(binary: &ServerBinary) -> Result<()> {
     }
     let checked = readings.into_iter().map(async |reading| -> Result<()> {
         let stream = reading.stream.clone();
-        // The metadata's next one, in the numbers of the last leg.
+        // Wait for the next metadata document, which arrives with the last leg's numbering.
         let documents = || reading.got.lock().expect("unpoisoned").0.get(2).map_or(3, Vec::len);
         let before = documents();
         wait_for("metadata after the moves", PATIENCE, async || {

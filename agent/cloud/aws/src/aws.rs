@@ -1,4 +1,5 @@
-//! What all calls share: who asks, with which credentials, and where.
+//! The shared state of the AWS client. It holds the settings, caches the instance role's credentials and builds the SDK
+//! clients.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -29,7 +30,7 @@ use crate::hooks::Hooks;
 use crate::machine::Machine;
 use crate::metadata::{Metadata, MetadataError};
 
-/// New credentials are there at least so long before the old ones end
+/// AWS provides new credentials at least this long before the old ones expire
 /// ([AWS](https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/instance-metadata-security-credentials.html)).
 const RENEWED_BEFORE: Duration = Duration::from_secs(5 * 60);
 
@@ -37,15 +38,15 @@ const RENEWED_BEFORE: Duration = Duration::from_secs(5 * 60);
 pub struct AwsSettings {
     pub endpoints: Resolved,
     pub cluster: ClusterName,
-    /// Of this node: its own group is its role's.
+    /// This node's role, which is also the role of its own Auto Scaling group.
     pub role: Role,
     pub machine: Machine,
-    /// ARNs of target groups beside those that are attached to the Auto Scaling group.
+    /// The ARNs of target groups to use in addition to those attached to the Auto Scaling group.
     pub target_groups: Vec<String>,
     pub wall: fn() -> UnixMillis,
 }
 
-/// Cheap to clone.
+/// A handle to the AWS client. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Aws(pub(crate) Arc<Inner>);
 
@@ -55,15 +56,16 @@ pub(crate) struct Inner {
     metadata: Metadata,
     http: SharedHttpClient,
     kept: Mutex<Option<Kept>>,
-    /// The name of this machine's group, where its metadata did not say.
+    /// The name of this instance's Auto Scaling group, if it had to be looked up because the metadata lacks it.
     pub(crate) group: OnceLock<String>,
-    /// Hooks that hold this machine when its group launches it, and when it ends it.
+    /// The group's launch hooks, fetched on first use. `at_termination` holds its termination hooks.
     pub(crate) at_launch: OnceCell<Hooks>,
     pub(crate) at_end: OnceCell<Hooks>,
-    /// Groups were told not to even their zones out, or do not.
+    /// Whether zone rebalancing has been suspended, or a request to suspend it is in flight or was refused.
     pub(crate) is_steady: AtomicBool,
-    /// Machines of distribution nodes that were ended as dead: nobody lives on them who would answer their hooks. An ingestion node's
-    /// has the time of its hook: recordings may lie there only, and an agent that is started after all saves them.
+    /// Distribution instances that were terminated because they were dead, so that no agent will complete their hooks.
+    /// Ingestion instances are left to wait for the hook's timeout, because they may hold the only copy of recordings,
+    /// which a restarted agent could still upload.
     pub(crate) ended_as_dead: Mutex<BTreeSet<String>>,
 }
 
@@ -73,7 +75,7 @@ struct Kept {
     ends: UnixMillis,
 }
 
-/// As the metadata service gives them; never shown.
+/// The credentials in the metadata service's format. They must never be logged.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Given {
@@ -129,7 +131,8 @@ impl Aws {
         Ok(config.build())
     }
 
-    /// What an error of `action` means; credentials that it calls stale are asked for anew by the next call.
+    /// Converts an SDK error from `action` into a [`CloudError`]. If AWS rejected the credentials as stale, the next
+    /// call fetches new ones.
     pub(crate) fn failed<E>(&self, action: &str, error: SdkError<E, HttpResponse>) -> CloudError
     where
         E: ProvideErrorMetadata + std::error::Error + 'static,
@@ -140,7 +143,7 @@ impl Aws {
         errors::read(action, &error)
     }
 
-    /// They were refused before their time: the next call asks for those that are there by then.
+    /// Discards the cached credentials after AWS has rejected them, so that the next call fetches new ones.
     pub(crate) fn forget_credentials(&self) {
         *self.kept() = None;
     }
@@ -149,7 +152,7 @@ impl Aws {
         self.0.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Those of the instance's role. Old ones are used for as long as they last while there are no others.
+    /// Returns the instance role's credentials. If renewal fails, the cached ones are used until they expire.
     pub(crate) async fn credentials(&self) -> Result<Credentials, CloudError> {
         let now = (self.settings().wall)();
         let kept = self.kept().clone().filter(|kept| kept.ends > now);
@@ -161,7 +164,7 @@ impl Aws {
         match (self.ask_credentials().await, kept) {
             (Ok(new), _) => Ok(self.kept().insert(new).credentials.clone()),
             (Err(_), Some(old)) => Ok(old.credentials),
-            (Err(error), None) => Err(CloudError::Failed(format!("there are no credentials: {error}"))),
+            (Err(error), None) => Err(CloudError::Failed(format!("cannot get AWS credentials: {error}"))),
         }
     }
 
@@ -169,12 +172,12 @@ impl Aws {
         let folder = "meta-data/iam/security-credentials";
         let roles = self.metadata().get(&format!("{folder}/")).await?.unwrap_or_default();
         let Some(role) = roles.lines().next().map(str::trim).filter(|role| !role.is_empty()) else {
-            let none = "role for this instance; give its launch template an instance profile";
+            let none = "IAM role for this instance; give its launch template an instance profile";
             return Err(MetadataError::Missing(none.to_owned()));
         };
         let text = self.metadata().need(&format!("{folder}/{role}")).await?;
-        // Without the text, which is secret.
-        let unreadable = || MetadataError::Missing(format!("credentials of the role {role} that can be read"));
+        // Leave the response out of the error, because it contains secrets.
+        let unreadable = || MetadataError::Missing(format!("readable credentials for the role {role}"));
         let given: Given = serde_json::from_str(&text).map_err(|_| unreadable())?;
         let ends: Timestamp = given.expiration.parse().map_err(|_| unreadable())?;
         let (key, secret, token) = (given.access_key_id, given.secret_access_key, Some(given.token));

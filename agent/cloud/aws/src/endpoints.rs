@@ -1,55 +1,60 @@
-//! Where AWS is asked: as configured, by the SDK's own variables, or at its real addresses.
+//! Chooses the URL of each AWS service from the configuration, the SDK's environment variables or the real AWS address,
+//! in that order.
 //!
-//! **No test, trial or guard asks the real ones.** Where `MTXFLEET_ASKS_THIS_MACHINE_ONLY` is `true`, which Cargo sets for whatever
-//! it runs here (`.cargo/config.toml`), an endpoint that is not configured, or is not on this machine, is refused before there is a
-//! client that could ask it. Operators set `AWS_EC2_METADATA_DISABLED`, which does the same for the metadata service alone.
+//! **Tests never contact real AWS.** Cargo sets `MTXFLEET_ASKS_THIS_MACHINE_ONLY=true` for everything that it runs in
+//! this workspace (`.cargo/config.toml`). With that variable, an endpoint that is not configured or not on loopback is
+//! rejected before any client is created. Operators can set `AWS_EC2_METADATA_DISABLED`, which does the same for the
+//! metadata service only.
 
 use url::{Host, Url};
 
-/// Of the metadata service, the same on every instance.
+/// The address of the instance metadata service, which is the same on every instance.
 const METADATA: &str = "http://169.254.169.254";
 
-/// Of this project's own tests and trials.
+/// The environment variable that restricts this project's tests to loopback endpoints.
 const GUARD: &str = "MTXFLEET_ASKS_THIS_MACHINE_ONLY";
-/// Of AWS's own tools: nobody is to ask the metadata service. People set it off AWS, and have an archive there.
+/// The standard AWS variable that disables the metadata service. It must not block other endpoints, because machines
+/// outside AWS set it and may still archive to S3.
 const NO_METADATA: &str = "AWS_EC2_METADATA_DISABLED";
 const METADATA_URL: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
 const SERVICES_URL: &str = "AWS_ENDPOINT_URL";
 
-/// `None`: not configured.
+/// The configured endpoint URLs. `None` means that an endpoint is not configured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Endpoints {
     pub metadata: Option<Url>,
     pub autoscaling: Option<Url>,
     pub elb: Option<Url>,
-    /// Of services that no configuration names.
+    /// The URL for services that have no configuration key of their own.
     pub others: Option<Url>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
-    #[error("{0} is true, and {1} is not configured: AWS itself would be asked")]
+    #[error("{0} is true and {1} is not configured, so the request would go to real AWS")]
     Real(&'static str, &'static str),
-    #[error("{0} is true, and {1} is {2}, which is not on this machine")]
+    #[error("{0} is true, but {1} is {2}, which is not on this machine")]
     Elsewhere(&'static str, &'static str, Url),
-    #[error("{0} in the environment is no URL")]
+    #[error("the environment variable {0} is not a valid URL")]
     NoUrl(&'static str),
 }
 
-/// Where to ask; made only by [`Endpoints::resolve`].
+/// The validated endpoints. Only [`Endpoints::resolve`] creates this type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resolved {
     pub(crate) metadata: String,
-    /// `None`: as the SDK works it out from the region.
+    /// The Auto Scaling URL, or `None` to let the SDK derive it from the region.
     pub(crate) autoscaling: Option<String>,
     pub(crate) elb: Option<String>,
-    /// For services that no configuration names.
+    /// The URL for services that have no configuration key of their own.
     others: Option<String>,
 }
 
 impl Resolved {
+    /// Returns the URL for a service without its own configuration key. `real` is the service's address at AWS.
+    ///
     /// # Errors
-    /// As [`Endpoints::resolve`].
+    /// Returns [`EndpointError::Real`] if tests are restricted to loopback and no URL is configured.
     pub(crate) fn other(&self, real: &str) -> Result<String, EndpointError> {
         match &self.others {
             Some(url) => Ok(url.clone()),
@@ -60,8 +65,10 @@ impl Resolved {
 }
 
 impl Endpoints {
+    /// Applies the environment variables and validates the endpoints.
+    ///
     /// # Errors
-    /// [`EndpointError`]; nothing was sent.
+    /// Returns an [`EndpointError`] without sending any request.
     pub fn resolve(self) -> Result<Resolved, EndpointError> {
         self.resolve_by(of_process)
     }
@@ -85,7 +92,7 @@ impl Endpoints {
                 .unwrap_or_else(|| METADATA.to_owned()),
             autoscaling: checked("cloud.aws.autoscaling_url", self.autoscaling.or_else(|| services_url.clone()))?,
             elb: checked("cloud.aws.elb_url", self.elb.or_else(|| services_url.clone()))?,
-            // Asked by few: who does not, need not name it.
+            // Few callers use these services, so a missing URL is an error only when one of them is called.
             others: match self.others.or(services_url) {
                 Some(url) => checked(SERVICES_URL, Some(url))?,
                 None => None,
@@ -94,10 +101,10 @@ impl Endpoints {
     }
 }
 
-/// For one that is always configured.
+/// Validates an endpoint that is always configured, such as the archive URL.
 ///
 /// # Errors
-/// Where a test names one that is not on this machine.
+/// Fails if tests are restricted to loopback and the URL points elsewhere.
 pub(crate) fn check(key: &'static str, url: &Url) -> Result<(), EndpointError> {
     check_by(key, url, of_process)
 }
@@ -170,7 +177,7 @@ mod tests {
         let elsewhere = || url("https://storage.example/recordings");
         assert_eq!(check_by("archive.url", &elsewhere().expect("given"), off_aws), Ok(()));
         let named = Endpoints { metadata: url("http://127.0.0.1:1"), elb: elsewhere(), ..Endpoints::default() };
-        let resolved = named.clone().resolve_by(off_aws).expect("nobody asks the real one");
+        let resolved = named.clone().resolve_by(off_aws).expect("the real metadata service is not used");
         assert_eq!((resolved.metadata.as_str(), resolved.autoscaling), ("http://127.0.0.1:1", None));
         let unnamed = Endpoints { metadata: None, ..named }.resolve_by(off_aws);
         assert_eq!(unnamed, Err(EndpointError::Real(NO_METADATA, "cloud.aws.metadata_url")));

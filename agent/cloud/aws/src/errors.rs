@@ -1,9 +1,9 @@
-//! What an error of AWS means: to be asked again soon, later, or not at all.
+//! Maps AWS error codes to [`CloudError`] variants, which tell the caller whether and when to retry.
 
 use aws_sdk_autoscaling::error::{ProvideErrorMetadata, SdkError};
 use mtxfleet_leader::cloud::CloudError;
 
-/// Nothing was done, and later it will be.
+/// Codes for requests that had no effect and can be retried later.
 const BUSY: [&str; 8] = [
     "Throttling",
     "ThrottlingException",
@@ -14,9 +14,9 @@ const BUSY: [&str; 8] = [
     "ResourceContentionFault",
     "ScalingActivityInProgress",
 ];
-/// The instance's role lacks a right.
+/// Codes that mean that the instance's role lacks a permission.
 const DENIED: [&str; 3] = ["AccessDenied", "AccessDeniedException", "UnauthorizedOperation"];
-/// Asked with credentials that are no longer good; the next call has others. The last three are S3's words.
+/// Codes that mean that the credentials are no longer valid. The last three come from S3.
 const STALE: [&str; 9] = [
     "ExpiredToken",
     "ExpiredTokenException",
@@ -28,15 +28,15 @@ const STALE: [&str; 9] = [
     "InvalidToken",
     "TokenRefreshRequired",
 ];
-/// It heard, and will not. What exactly is in the message only.
+/// Codes for requests that AWS understood and rejected. Only the message gives the specific reason.
 const REFUSED: [&str; 2] = ["ValidationError", "ValidationException"];
 
-/// Whether another call does better with new credentials.
+/// Whether a retry with new credentials could succeed.
 pub(crate) fn is_stale(code: &str) -> bool {
     STALE.contains(&code)
 }
 
-/// `action` as in a policy, such as `autoscaling:SetDesiredCapacity`.
+/// Classifies an SDK error. `action` is the IAM action name, such as `autoscaling:SetDesiredCapacity`.
 pub(crate) fn read<E, R>(action: &str, error: &SdkError<E, R>) -> CloudError
 where
     E: ProvideErrorMetadata + std::error::Error + 'static,
@@ -48,11 +48,11 @@ where
     let Some(code) = error.code() else {
         return CloudError::Failed(format!("{action}: {}", mtxfleet_wire::with_causes(error)));
     };
-    let message = error.message().unwrap_or("it says no reason");
+    let message = error.message().unwrap_or("no reason given");
     match code {
         code if BUSY.contains(&code) => CloudError::Throttled(format!("{message} ({action})")),
         code if DENIED.contains(&code) => {
-            CloudError::Refused(format!("the instance's role has no right to {action}; allow it in the role's policy"))
+            CloudError::Refused(format!("the instance's role lacks the permission {action}; add it to the role's policy"))
         }
         code if REFUSED.contains(&code) => CloudError::Refused(message.to_owned()),
         code => CloudError::Failed(format!("{action}: {message} ({code})")),

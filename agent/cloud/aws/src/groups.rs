@@ -1,9 +1,10 @@
-//! Auto Scaling as a fleet's cloud: one group for each role, in the terms of [`mtxfleet_leader::cloud`].
+//! Implements the calls of [`mtxfleet_leader::cloud`] with one Auto Scaling group per role.
 //!
-//! This node's own group is the one that launched it; that of the other role is found by its tags [`CLUSTER`] and [`ROLE`].
+//! This node's own group is the one that launched it. The other role's group is found by the tags [`CLUSTER`] and
+//! [`ROLE`].
 //!
-//! Every instance is protected from the group's own scale-in, so that nobody but its node ends it. That says nothing of what an
-//! operator wants kept: `protected` is not read from here.
+//! Every instance is protected from the group's scale-in, so that it is terminated only after its node has drained.
+//! That protection does not express an operator's wish to keep the instance, so `protected` is not derived from it.
 
 use std::sync::atomic::Ordering;
 
@@ -13,27 +14,29 @@ use mtxfleet_wire::{InstanceId, Role};
 
 use crate::aws::Aws;
 
-/// Tags of a group: the fleet's name, and `ingestion` or `distribution`.
+/// The group tag that holds the fleet's name. The tag `ROLE` holds `ingestion` or `distribution`.
 pub const CLUSTER: &str = "mtxfleet:cluster";
 pub const ROLE: &str = "mtxfleet:role";
 
-/// With it a group ends machines of its own choice, to have as many in each zone.
+/// The Auto Scaling process that terminates instances of its own choice in order to balance zones.
 const REBALANCE: &str = "AZRebalance";
 
-/// Instances of one call of SetInstanceProtection.
+/// The maximum number of instances per SetInstanceProtection call.
 const PROTECTED_AT_ONCE: usize = 50;
 
-/// What Auto Scaling knows of one instance.
+/// An instance's Auto Scaling group and lifecycle state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct InGroup {
     pub(crate) group: String,
-    /// In AWS's words, of which there may be new ones.
+    /// The lifecycle state as AWS names it. It is a string because AWS may add states.
     pub(crate) state: String,
 }
 
 impl Aws {
+    /// Executes a cloud call on the group of `role`. The caller must enforce the overall timeout.
+    ///
     /// # Errors
-    /// [`CloudError`]. What took longer than a call may is ended by whoever asks.
+    /// Returns a [`CloudError`] if an AWS request fails.
     pub async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
         match call {
             CloudCall::Describe => self.list(role).await.map(CloudAnswer::Group),
@@ -74,48 +77,50 @@ impl Aws {
         }
         let number = |what: &str, number: Option<i32>| {
             let number = number.and_then(|number| u32::try_from(number).ok());
-            number.ok_or_else(|| CloudError::Incomplete(format!("it does not say the {what} number of instances")))
+            number.ok_or_else(|| CloudError::Incomplete(format!("the group has no {what} size")))
         };
         Ok(Group {
             role,
             desired: number("desired", group.desired_capacity())?,
-            min: number("least", group.min_size())?,
-            max: number("greatest", group.max_size())?,
+            min: number("minimum", group.min_size())?,
+            max: number("maximum", group.max_size())?,
             instances: group.instances().iter().map(read).collect::<Result<_, _>>()?,
             keeps: None,
         })
     }
 
-    /// A number that is not above the present one came late: AWS would take it.
+    /// Raises the group's desired size. A value that is not higher comes from a late call and is ignored, because AWS
+    /// would apply it.
     async fn set_desired(&self, role: Role, desired: u32) -> Result<CloudAnswer, CloudError> {
         let group = self.group(role).await?;
         if group.desired_capacity().is_some_and(|present| i64::from(present) >= i64::from(desired)) {
             return Ok(CloudAnswer::Done);
         }
-        let wanted = i32::try_from(desired).map_err(|_| CloudError::Refused(format!("{desired} is too many")))?;
+        let wanted = i32::try_from(desired).map_err(|_| CloudError::Refused(format!("a desired size of {desired} is too large")))?;
         let call = self.autoscaling().await?.set_desired_capacity();
         let call = call.auto_scaling_group_name(name_of(&group)?).desired_capacity(wanted).honor_cooldown(false);
         let answer = call.send().await.map_err(|error| self.failed("autoscaling:SetDesiredCapacity", error));
         answer.map(|_| CloudAnswer::Done)
     }
 
-    /// Looked at first: whether a second call would lower the group's number again, nobody says.
+    /// Terminates an instance after checking its state. AWS does not document whether a repeated call would decrement
+    /// the group again.
     async fn end(&self, instance: &InstanceId, decrement: bool) -> Result<CloudAnswer, CloudError> {
         let known = self.in_group(instance).await?;
         let decrement = match known.as_ref().map(|known| known.state.as_str()) {
-            // The group keeps it for whoever looks into it, and counts it no more.
+            // The group retains the instance for inspection and no longer counts it.
             Some("Terminating:Retained") => false,
             Some(state) if state.starts_with("Terminat") => return Ok(CloudAnswer::Done),
             Some(state) if state.starts_with("Detach") => {
-                return Err(CloudError::Refused("it is detached from its group, and runs on".to_owned()));
+                return Err(CloudError::Refused("the instance is detached from its group and keeps running".to_owned()));
             }
             Some("Standby" | "EnteringStandby") => {
-                return Err(CloudError::Refused("it is in standby, where somebody put it".to_owned()));
+                return Err(CloudError::Refused("the instance has been put in standby".to_owned()));
             }
             Some(_) => decrement,
-            // Whoever asks for its own end is there.
+            // This instance is evidently still running, so it is not gone but outside any group.
             None if *instance == self.settings().machine.instance => {
-                return Err(CloudError::Refused("no Auto Scaling group has it: end it yourself".to_owned()));
+                return Err(CloudError::Refused("the instance is not in an Auto Scaling group; terminate it manually".to_owned()));
             }
             None => return Ok(CloudAnswer::Done),
         };
@@ -131,30 +136,32 @@ impl Aws {
         }
     }
 
-    /// Those that came into service without it. What fails is tried with the next listing.
+    /// Enables scale-in protection on instances that entered service without it. Failures are retried after the next
+    /// listing.
     async fn protect(&self, group: &str, instances: Vec<String>) {
         for some in instances.chunks(PROTECTED_AT_ONCE) {
             let Ok(client) = self.autoscaling().await else { return };
             let call = client.set_instance_protection().auto_scaling_group_name(group).protected_from_scale_in(true);
             let done = call.set_instance_ids(Some(some.to_vec())).send().await;
             if let Err(error) = done.map_err(|error| self.failed("autoscaling:SetInstanceProtection", error)) {
-                tracing::warn!(%error, group, "instances are not protected from the group's own scale-in yet");
+                tracing::warn!(%error, group, "cannot protect instances from the group's scale-in; will retry");
             }
         }
     }
 
-    /// No template of CloudFormation can say so of a new group. False: it is to be asked with the next listing.
+    /// Suspends zone rebalancing, which a CloudFormation template cannot do for a new group. Returns false if it should
+    /// be retried after the next listing.
     async fn suspend_rebalancing(&self, group: &str) -> bool {
         let Ok(client) = self.autoscaling().await else { return false };
         let call = client.suspend_processes().auto_scaling_group_name(group).scaling_processes(REBALANCE);
         let done = call.send().await.map_err(|error| self.failed("autoscaling:SuspendProcesses", error));
         if let Err(error) = &done {
-            tracing::warn!(%error, group, "the group may end machines to have as many in each zone; suspend {REBALANCE}");
+            tracing::warn!(%error, group, "the group may terminate instances to balance zones; suspend its {REBALANCE} process");
         }
         matches!(done, Ok(_) | Err(CloudError::Refused(_)))
     }
 
-    /// This node's own group; `None` where no group launched it.
+    /// Returns the name of this node's Auto Scaling group, or `None` if the instance is not in a group.
     pub(crate) async fn own_group(&self) -> Result<Option<String>, CloudError> {
         let machine = &self.settings().machine;
         if let Some(group) = machine.group.as_ref().or_else(|| self.0.group.get()) {
@@ -164,17 +171,18 @@ impl Aws {
         Ok(group.map(|group| self.0.group.get_or_init(|| group).clone()))
     }
 
-    /// Where the metadata service does not say it yet.
+    /// Asks Auto Scaling whether this instance is in a warm pool. Use this while the metadata service does not report a
+    /// target state yet.
     ///
     /// # Errors
-    /// [`CloudError`], also where no group lists it.
+    /// Returns a [`CloudError`] if the request fails or no group lists the instance.
     pub async fn is_in_warm_pool(&self) -> Result<bool, CloudError> {
         let known = self.in_group(&self.settings().machine.instance).await?;
-        let unlisted = || CloudError::Incomplete("no group has this machine yet".to_owned());
+        let unlisted = || CloudError::Incomplete("no Auto Scaling group lists this instance yet".to_owned());
         known.map(|known| known.state.starts_with("Warmed:")).ok_or_else(unlisted)
     }
 
-    /// `None`: it is in no group, or in none any more.
+    /// Returns an instance's group and state, or `None` if it is not in a group.
     pub(crate) async fn in_group(&self, instance: &InstanceId) -> Result<Option<InGroup>, CloudError> {
         let call = self.autoscaling().await?.describe_auto_scaling_instances().instance_ids(instance.as_str());
         let answer =
@@ -187,7 +195,7 @@ impl Aws {
         }))
     }
 
-    /// All pages, or an error.
+    /// Finds the group of a role. It reads all result pages and fails unless exactly one group matches.
     pub(crate) async fn group(&self, role: Role) -> Result<AutoScalingGroup, CloudError> {
         let (settings, client) = (self.settings(), self.autoscaling().await?);
         let own = if role == settings.role { self.own_group().await? } else { None };
@@ -213,7 +221,7 @@ impl Aws {
         let problem = match found.len() {
             1 => return Ok(found.remove(0)),
             0 => format!("no Auto Scaling group {sought}"),
-            many => format!("each of {many} Auto Scaling groups {sought}; let one have them"),
+            many => format!("each of {many} Auto Scaling groups {sought}; keep these tags on only one group"),
         };
         Err(CloudError::Failed(problem))
     }
@@ -232,7 +240,7 @@ fn read(listed: &Listed) -> Result<Instance, CloudError> {
     Ok(Instance {
         id: id.map_err(|error| CloudError::Incomplete(error.to_string()))?,
         state: state(listed),
-        // Only a group's activities say when it was launched.
+        // The launch time is available only from the group's activity history.
         age: None,
         node: None,
         zone: listed.availability_zone().unwrap_or_default().to_owned(),
@@ -240,7 +248,8 @@ fn read(listed: &Listed) -> Result<Instance, CloudError> {
     })
 }
 
-/// States that nobody knows yet are taken for service: a node whose instance is listed as ending drains.
+/// Maps a lifecycle state. Unknown states count as in service, because a node drains if its instance is listed as
+/// terminating.
 fn state(listed: &Listed) -> InstanceState {
     match listed.lifecycle_state().map(|state| state.as_str()).unwrap_or_default() {
         state if state.starts_with("Pending") => InstanceState::Launching,

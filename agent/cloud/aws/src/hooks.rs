@@ -1,8 +1,10 @@
-//! The group's hooks that wait for this machine. Those whose name begins with [`OURS`] are answered; any other is somebody
-//! else's, and is left to them. An orchestrator answers for dead distribution nodes that one had ended, too.
+//! Responds to the Auto Scaling lifecycle hooks that wait for this instance. Only hooks whose name starts with
+//! [`HOOK_PREFIX`] are handled. An orchestrator also completes the hooks of dead distribution instances that it or a
+//! predecessor terminated.
 //!
-//! The word comes first: each call may fail, and a machine that is not heard in time is ended. AWS refuses one that comes too early,
-//! one that comes twice, and one for a hook that it does not know, all in the same words. Then the machine's state says which it was.
+//! The hook action is sent before any other call, because every call can fail and an instance that misses its heartbeat
+//! is terminated. AWS returns the same error for an action that is too early, repeated, or for an unknown hook. The
+//! instance's lifecycle state then distinguishes these cases.
 
 use std::collections::BTreeSet;
 use std::sync::{MutexGuard, PoisonError};
@@ -15,43 +17,46 @@ use mtxfleet_wire::InstanceId;
 
 use crate::aws::Aws;
 
-/// How the names of the fleet's hooks begin.
+/// The name prefix of the fleet's lifecycle hooks.
 pub const OURS: &str = "mtxfleet";
 
 const TERMINATING: &str = "autoscaling:EC2_INSTANCE_TERMINATING";
 
-/// AWS's own default.
+/// The default heartbeat timeout of an AWS lifecycle hook.
 const HEARTBEAT: Duration = Duration::from_secs(3_600);
 
-/// Of one transition, as the group had them when they were first asked for: while it lasts their names do not change.
+/// The group's hooks for one transition. They are fetched once, because they do not change during the transition.
 #[derive(Debug)]
 pub(crate) struct Hooks {
     ours: Vec<LifecycleHook>,
-    /// Their names.
+    /// The names of the hooks that do not belong to the fleet.
     others: Vec<String>,
 }
 
-/// Where the machine stands towards a hook.
+/// The instance's position relative to a lifecycle hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Before,
     Open,
     After,
-    /// It was given up, and the group keeps the machine for whoever looks into it.
+    /// The hook was abandoned, and the group retains the instance for inspection.
     Retained,
 }
 
 impl Aws {
+    /// Sends a hook action for this instance.
+    ///
     /// # Errors
-    /// [`CloudError`]; whether the answer was taken is not known then, and the next one finds out.
+    /// Returns a [`CloudError`] if a request fails. The action may still have been accepted, which the next call
+    /// detects.
     pub async fn answer_hook(&self, ask: &HookAsk) -> Result<HookAnswer, CloudError> {
         self.answer(ask.hook, ask.word, false).await
     }
 
-    /// Lets a machine of the warm pool go on: to its rest there, or to its end.
+    /// Completes a hook for an instance in the warm pool, so that it settles in the pool or terminates.
     ///
     /// # Errors
-    /// As [`Self::answer_hook`].
+    /// Returns the same errors as [`Self::answer_hook`].
     pub async fn answer_in_warm_pool(&self, hook: Hook) -> Result<HookAnswer, CloudError> {
         self.answer(hook, Word::Continue, true).await
     }
@@ -63,7 +68,7 @@ impl Aws {
         if let Some(answer) = self.say_to_all(&group, instance.as_str(), &hooks.ours, word).await? {
             return Ok(answer);
         }
-        // While a drain goes on it is the same whether the wait has not begun or is over.
+        // During a drain, it does not matter whether the hook has not opened yet or is already complete.
         if (hook, word) == (Hook::End, Word::Wait) && !hooks.ours.is_empty() {
             return Ok(HookAnswer::NotYet);
         }
@@ -72,14 +77,15 @@ impl Aws {
             Stage::After => return Ok(HookAnswer::Over),
             Stage::Open if hooks.ours.is_empty() => {
                 tracing::warn!(
-                    group, hooks = ?hooks.others, "this machine waits for hooks that are not the fleet's, and are left alone: only \
-                     names that begin with {OURS} are answered"
+                    group, hooks = ?hooks.others, "this instance is waiting for lifecycle hooks that mtxfleet does not complete; it \
+                     completes only hooks whose name starts with {OURS}"
                 );
                 return Ok(HookAnswer::Over);
             }
-            // Nobody else ends it. Its hooks open again, and are answered then.
+            // Nothing else will terminate a retained instance. Terminating it again reopens its hooks, which are then
+            // completed.
             Stage::Retained if word == Word::Continue => {
-                tracing::warn!(group, "a hook was given up, and the group keeps this machine: it is ended again");
+                tracing::warn!(group, "a lifecycle hook was abandoned and the group retains this instance; terminating it again");
                 self.terminate(instance, false).await?;
             }
             Stage::Before | Stage::Open | Stage::Retained => {}
@@ -91,14 +97,16 @@ impl Aws {
         self.0.ended_as_dead.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whoever is heard of again answers for itself. `replaced`: dead ones that other orchestrators had ended.
+    /// Updates the set of dead instances whose hooks this node completes. `replaced` adds instances that other
+    /// orchestrators terminated. `live` removes instances whose agent is running and completes its own hooks.
     pub fn heard(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
         let mut ended_as_dead = self.ended_as_dead();
         ended_as_dead.extend(replaced.iter().map(ToString::to_string));
         ended_as_dead.retain(|id| live.iter().all(|instance| instance.as_str() != id));
     }
 
-    /// Lets machines of the distribution group end that wait for a dead agent, as `listed`; what fails is tried with the next listing.
+    /// Completes the termination hooks of dead distribution instances that `listed` shows as waiting. Failures are
+    /// retried after the next listing.
     pub(crate) fn answer_for_dead(&self, listed: &AutoScalingGroup) {
         let Some(group) = listed.auto_scaling_group_name() else { return };
         let state = |id: &str| {
@@ -115,13 +123,14 @@ impl Aws {
                     aws.say_to_all(&group, &instance, &hooks.ours, Word::Continue).await
                 };
                 if let Err(error) = answered.await {
-                    tracing::warn!(%error, instance, "a dead machine's hook is not answered, and it is paid for until then");
+                    tracing::warn!(%error, instance, "cannot complete a dead instance's lifecycle hook; the instance is billed until the \
+                     hook completes");
                 }
             });
         }
     }
 
-    /// `None`: none of them waits for this machine.
+    /// Sends an action to all of the fleet's hooks. Returns `None` if none of them is waiting for this instance.
     async fn say_to_all(
         &self,
         group: &str,
@@ -136,7 +145,7 @@ impl Aws {
             patience = patience.min(timeout.map_or(HEARTBEAT, Duration::from_secs));
             match self.say(group, instance, name, word).await {
                 Ok(()) => is_heard = true,
-                // One of several may have been answered before.
+                // One of several hooks may already be complete.
                 Err(CloudError::Refused(why)) if why.contains("No active Lifecycle Action") => {}
                 Err(error) => failed = Some(error),
             }
@@ -145,19 +154,20 @@ impl Aws {
         failed.map_or(Ok(is_heard.then_some(answer)), Err)
     }
 
-    /// Whether a hook of the fleet's holds this machine when its group ends it.
+    /// Whether the group has one of the fleet's termination hooks, which delays termination for a drain.
     ///
     /// # Errors
-    /// [`CloudError`].
+    /// Returns a [`CloudError`] if a request fails.
     pub async fn is_held_at_end(&self) -> Result<bool, CloudError> {
         let Some(group) = self.own_group().await? else { return Ok(false) };
         Ok(!self.hooks(&group, Hook::End).await?.ours.is_empty())
     }
 
-    /// False while its group launches this machine: somebody else's hook may hold it after the fleet's were answered.
+    /// Whether the group has finished launching this instance. Another party's hook can delay that after the fleet's
+    /// hooks are complete.
     ///
     /// # Errors
-    /// [`CloudError`].
+    /// Returns a [`CloudError`] if the request fails.
     pub async fn is_launched(&self) -> Result<bool, CloudError> {
         let known = self.in_group(&self.settings().machine.instance).await?;
         Ok(known.is_none_or(|known| !known.state.starts_with("Pending")))
@@ -196,13 +206,14 @@ impl Aws {
         let call = client.complete_lifecycle_action().lifecycle_hook_name(hook).lifecycle_action_result(result);
         let said = call.auto_scaling_group_name(group).instance_id(instance).send().await;
         said.map_err(|error| self.failed("autoscaling:CompleteLifecycleAction", error))?;
-        tracing::info!(hook, instance, result, "the group's hook is answered");
+        tracing::info!(hook, instance, result, "completed the lifecycle hook");
         Ok(())
     }
 }
 
-/// A listing lags behind what the machine knows of itself: one that does not have it yet, has it in service still, or in a warm pool
-/// that it has left, is of before.
+/// Derives the stage of a hook from the instance's listed state. The listing lags behind the instance's metadata. If it
+/// lacks a launching instance, shows a terminating one as in service, or shows a warm pool that the instance has left,
+/// the hook has not opened yet.
 fn stage(hook: Hook, is_warm: bool, state: Option<&str>) -> Stage {
     let Some(state) = state else {
         return if hook == Hook::Launch { Stage::Before } else { Stage::After };

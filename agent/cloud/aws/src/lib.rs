@@ -1,22 +1,23 @@
-//! AWS as an agent needs it.
+//! The AWS client that the agent's cloud driver and recording archive use.
 //!
-//! | part | what a reader finds there |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`endpoints`] | where AWS is asked, and why no test ever asks the real one |
-//! | [`metadata`] | the instance's metadata service, version 2 |
-//! | [`machine`] | who this machine is, by that service |
-//! | [`outlook`] | what is to become of it, by the same |
-//! | [`aws`] | what all calls share: credentials, clients |
-//! | [`groups`] | Auto Scaling as a fleet's cloud: the calls of [`mtxfleet_leader::cloud`] |
-//! | [`hooks`] | the group's hooks that wait for this machine |
-//! | [`targets`] | its place in target groups of load balancers |
-//! | [`services`] | how services without a crate of the SDK are asked |
-//! | [`logs`] | where logs outlive their machine |
-//! | [`secrets`] | what a machine's first boot needs, and user data must not hold |
-//! | [`storage`] | objects by S3's protocol, anybody's |
-//! | [`errors`] | what an error of AWS means |
+//! | [`endpoints`] | Chooses the endpoint URLs, and keeps tests from contacting real AWS |
+//! | [`metadata`] | Client for the instance metadata service (IMDSv2) |
+//! | [`machine`] | This instance's identity, from its metadata |
+//! | [`instance_lifecycle`] | Termination, spot and maintenance notices, from its metadata |
+//! | [`aws`] | Credentials and SDK clients shared by all calls |
+//! | [`groups`] | Implements the calls of [`mtxfleet_leader::cloud`] with Auto Scaling |
+//! | [`hooks`] | Responds to the group's lifecycle hooks |
+//! | [`targets`] | Registers this instance in load balancer target groups |
+//! | [`services`] | Calls services for which no SDK crate is linked |
+//! | [`logs`] | Writes to CloudWatch Logs |
+//! | [`secrets`] | Reads secrets from Secrets Manager at first boot |
+//! | [`storage`] | Client for S3 and S3-compatible object stores |
+//! | [`errors`] | Classifies AWS errors |
 //!
-//! No call is repeated here, and none lasts longer than [`mtxfleet_leader::cloud::CALL_WITHIN`]: whoever asks asks again.
+//! Except for object storage, calls are not retried here and time out after [`mtxfleet_leader::cloud::CALL_TIMEOUT`]. The caller
+//! decides whether to retry.
 
 pub mod aws;
 pub mod endpoints;

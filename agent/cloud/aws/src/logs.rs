@@ -1,4 +1,4 @@
-//! CloudWatch Logs: what a machine logs outlives it there.
+//! Writes log lines to CloudWatch Logs, so that they survive the termination of the instance.
 
 use mtxfleet_leader::cloud::CloudError;
 use mtxfleet_wire::UnixMillis;
@@ -6,27 +6,27 @@ use serde_json::{Value, json};
 
 use crate::aws::Aws;
 
-/// Of one call, with 26 bytes for each line beside its own
-/// ([AWS](https://docs.aws.amazon.com/AmazonCloudWatchLogs/latest/APIReference/API_PutLogEvents.html)).
+/// The maximum number of lines per PutLogEvents call. The call is also limited to `MAX_BYTES`, and each line counts 26
+/// extra bytes ([AWS](https://docs.aws.amazon.com/AmazonCloudWatchLogs/latest/APIReference/API_PutLogEvents.html)).
 pub const MOST_LINES: usize = 10_000;
 pub const MOST_BYTES: usize = 1_048_576;
 pub const BYTES_BESIDE: usize = 26;
 
 impl Aws {
-    /// Makes `stream` in `group`; one that is there is good, too.
+    /// Creates the log stream `stream` in `group`, unless it already exists.
     ///
     /// # Errors
-    /// [`CloudError`]
+    /// Returns a [`CloudError`] if the request fails.
     pub async fn open_log(&self, group: &str, stream: &str) -> Result<(), CloudError> {
         let opened = self.log("CreateLogStream", &json!({ "logGroupName": group, "logStreamName": stream })).await;
         let is_there = |error: &CloudError| error.to_string().contains("ResourceAlreadyExists");
         opened.or_else(|error| if is_there(&error) { Ok(()) } else { Err(error) })
     }
 
-    /// Lines in the order of their times.
+    /// Appends lines, which must be sorted by time.
     ///
     /// # Errors
-    /// [`CloudError`]; then none of them was taken, or nobody knows.
+    /// Returns a [`CloudError`] if the request fails. Either no line was written or the outcome is unknown.
     pub async fn write_log(&self, group: &str, stream: &str, lines: &[(UnixMillis, String)]) -> Result<(), CloudError> {
         let event = |(at, line): &(UnixMillis, String)| json!({ "timestamp": at.0, "message": line });
         let events: Vec<Value> = lines.iter().map(event).collect();

@@ -1,4 +1,4 @@
-//! Who this machine is, as its metadata service says: a configuration for AWS names none of it.
+//! Reads this instance's identity from the metadata service, so that the configuration does not have to contain it.
 
 use mtxfleet_wire::InstanceId;
 
@@ -9,15 +9,18 @@ pub struct Machine {
     pub instance: InstanceId,
     pub region: String,
     pub zone: String,
-    /// At which the other nodes reach it: private, IPv4 where it has one.
+    /// The private address at which other nodes reach the instance. It is IPv4 if the instance has an IPv4 address.
     pub address: String,
-    /// Its Auto Scaling group; `None` where the metadata shows no tags, as by default, or it has no group.
+    /// The instance's Auto Scaling group. It is `None` if there is no group or the metadata does not expose tags, which
+    /// is the default.
     pub group: Option<String>,
 }
 
 impl Machine {
+    /// Reads the instance's identity.
+    ///
     /// # Errors
-    /// [`MetadataError`], also where something is missing that every instance has.
+    /// Returns a [`MetadataError`] if a request fails or a required value is missing.
     pub async fn ask(metadata: &Metadata) -> Result<Self, MetadataError> {
         let instance = metadata.need("meta-data/instance-id").await?;
         let address = match metadata.get("meta-data/local-ipv4").await? {

@@ -1,5 +1,5 @@
-//! The instance's metadata service, version 2: a token first, then texts by path
-//! ([AWS](https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/configuring-instance-metadata-service.html)).
+//! A client for version 2 of the instance metadata service (IMDSv2). It fetches a session token and then reads values
+//! by path ([AWS](https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/configuring-instance-metadata-service.html)).
 
 use std::time::Duration;
 
@@ -8,29 +8,29 @@ use tokio::sync::Mutex;
 
 use crate::endpoints::Resolved;
 
-/// It stands beside the machine: an answer takes a millisecond.
+/// The request timeout. The service is local and normally responds within a millisecond.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
-/// The longest that a token may last; one that has ended is answered 401, and another is asked for then.
+/// The maximum token lifetime. An expired token causes a 401 response, after which a new token is fetched.
 const TOKEN_SECONDS: &str = "21600";
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetadataError {
-    #[error("the metadata service does not answer: {0}")]
+    #[error("the metadata service is not responding: {0}")]
     Away(String),
-    #[error("the metadata service gives no token (HTTP {0}), so it speaks version 1 only; version 2 is needed")]
+    #[error("the metadata service returned no token (HTTP {0}); it seems to support only IMDSv1, but IMDSv2 is required")]
     NoToken(u16),
-    #[error("the metadata service is switched off for this instance; launch it with HttpEndpoint=enabled")]
+    #[error("the metadata service is disabled for this instance; launch it with HttpEndpoint=enabled")]
     Off,
-    #[error("the metadata service answers HTTP {status} for {path}")]
+    #[error("the metadata service returned HTTP {status} for {path}")]
     Odd { status: u16, path: String },
-    /// It has no such thing, and nothing goes on without.
+    /// A required value is missing.
     #[error("the metadata service has no {0}")]
     Missing(String),
 }
 
 #[derive(Debug)]
 pub struct Metadata {
-    /// Without a proxy, and so for AWS's services, too.
+    /// An HTTP client that bypasses proxies. Calls to other AWS services reuse it.
     pub(crate) client: Client,
     url: String,
     token: Mutex<Option<String>>,
@@ -38,16 +38,16 @@ pub struct Metadata {
 
 impl Metadata {
     /// # Errors
-    /// When the HTTP client cannot be made.
+    /// Fails if the HTTP client cannot be created.
     pub fn new(endpoints: &Resolved) -> reqwest::Result<Self> {
         let client = Client::builder().timeout(ANSWERS_WITHIN).no_proxy().build()?;
         Ok(Self { client, url: endpoints.metadata.clone(), token: Mutex::default() })
     }
 
-    /// The text under `/latest/`; `None` where there is none.
+    /// Returns the value at `path` under `/latest/`, or `None` if it does not exist.
     ///
     /// # Errors
-    /// [`MetadataError`]; the next call may do better.
+    /// Returns a [`MetadataError`], which may be temporary.
     pub async fn get(&self, path: &str) -> Result<Option<String>, MetadataError> {
         let mut token = self.token.lock().await;
         let mut is_new = false;
@@ -74,10 +74,10 @@ impl Metadata {
         }
     }
 
-    /// What an instance cannot be without.
+    /// Returns a value that must exist.
     ///
     /// # Errors
-    /// As [`Metadata::get`], and [`MetadataError::Missing`].
+    /// Returns the errors of [`Metadata::get`], or [`MetadataError::Missing`].
     pub async fn need(&self, path: &str) -> Result<String, MetadataError> {
         let text = self.get(path).await?.map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
         text.ok_or_else(|| MetadataError::Missing(path.to_owned()))
@@ -95,7 +95,7 @@ impl Metadata {
     }
 }
 
-/// Without the URL, which every error of this client names.
+/// Converts a request error. The URL is removed because it would be repeated in every error.
 fn away(error: reqwest::Error) -> MetadataError {
     MetadataError::Away(mtxfleet_wire::with_causes(&error.without_url()))
 }

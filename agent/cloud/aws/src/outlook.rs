@@ -1,4 +1,5 @@
-//! What is to become of this machine, as its metadata service says: looked at every few seconds.
+//! Reads this instance's lifecycle state and termination notices from the metadata service. The agent polls them every
+//! few seconds.
 
 use std::collections::BTreeMap;
 
@@ -14,27 +15,28 @@ use url::form_urlencoded::Serializer;
 use crate::aws::Aws;
 use crate::metadata::{Metadata, MetadataError};
 
-/// Of the instance: an operator wants it kept.
+/// The instance tag with which an operator protects an instance from being drained.
 pub const PROTECTED: &str = "mtxfleet:protected";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outlook {
-    /// The group ends it. That shows long before the group's hook opens.
+    /// Whether the group is terminating the instance. The metadata shows this well before the lifecycle hook opens.
     pub is_ending: bool,
-    /// It enters a warm pool, or is in one: it is to be ready, and to serve nobody.
+    /// Whether the instance is in a warm pool or entering one. It should initialize but not serve clients.
     pub is_warm: bool,
-    /// Somebody has put it in standby.
+    /// Whether the instance has been put in standby.
     pub is_in_standby: bool,
-    /// What its group means it for is not said yet.
+    /// Whether the group has not published a target lifecycle state yet.
     pub is_new: bool,
-    /// Spot notice, rebalance recommendation, maintenance: why, and when it is gone, where that is known.
+    /// Spot interruption notices, rebalance recommendations and maintenance events. Each has a description and, if
+    /// known, the time of termination.
     pub notices: Vec<(String, Option<UnixMillis>)>,
     pub is_protected: bool,
-    /// Why a part of it is as it was heard before.
+    /// The error from the latest poll, if some values could not be refreshed.
     pub failed: Option<MetadataError>,
 }
 
-/// The service's texts on all that, each as it was last heard.
+/// The last value received for each metadata path. The outer `Option` is `None` until the path has been read once.
 #[derive(Debug, Default)]
 pub struct Heard {
     target: Option<Option<String>>,
@@ -61,10 +63,10 @@ struct Maintenance {
 }
 
 impl Heard {
-    /// Asks for each. One that fails stays as it was, and hides no other.
+    /// Polls all paths. A path that fails keeps its previous value and does not affect the others.
     ///
     /// # Errors
-    /// [`MetadataError`], while it is not known what the group means the machine for, nor of any notice.
+    /// Returns a [`MetadataError`] if a request failed and neither the target state nor any notice is known.
     pub async fn ask(&mut self, metadata: &Metadata) -> Result<Outlook, MetadataError> {
         let mut failed = None;
         for (text, path) in [
@@ -88,10 +90,10 @@ impl Heard {
 
     fn outlook(&self) -> Outlook {
         let text = |heard: &Option<Option<String>>| heard.clone().flatten();
-        // Absent on an instance that has just been launched.
+        // The target state is absent just after launch.
         let target = text(&self.target);
         let (is_new, target) = (target.is_none(), target.unwrap_or_default());
-        let recommended = text(&self.rebalance).map(|_| "AWS expects to take this spot instance back soon".to_owned());
+        let recommended = text(&self.rebalance).map(|_| "AWS expects to reclaim this spot instance soon".to_owned());
         let notices = text(&self.spot).map(|text| spot(&text)).into_iter().chain(recommended.map(|why| (why, None)));
         Outlook {
             is_ending: target.trim().trim_start_matches("Warmed:") == "Terminated",
@@ -106,27 +108,30 @@ impl Heard {
 }
 
 impl Outlook {
+    /// Reads the lifecycle state once. For repeated polling, use [`LifecyclePoller`].
+    ///
     /// # Errors
-    /// As [`Heard::ask`], which whoever asks again needs.
+    /// Returns the errors of [`LifecyclePoller::poll`].
     pub async fn ask(metadata: &Metadata) -> Result<Self, MetadataError> {
         Heard::default().ask(metadata).await
     }
 
-    /// `ends_by`: where the group ends it and no hook would hold it.
+    /// Returns the most urgent termination notice, if any. `ends_by` is the deadline if the group terminates the
+    /// instance and no hook delays that.
     pub fn farewell(&self, ends_by: Option<UnixMillis>) -> Option<Farewell> {
-        let by_group = self.is_ending.then(|| ("its group ends it".to_owned(), ends_by));
+        let by_group = self.is_ending.then(|| ("its Auto Scaling group is terminating it".to_owned(), ends_by));
         let all = || by_group.iter().chain(&self.notices);
-        // The reason that leaves the least time.
+        // Choose the notice with the earliest deadline.
         let (why, by) = all().min_by_key(|(_, by)| by.map_or(u64::MAX, |by| by.0))?;
         Some(Farewell { why: why.clone(), by: *by, by_group: self.is_ending })
     }
 }
 
 impl Aws {
-    /// Whether this instance has the tag [`PROTECTED`], for where its metadata shows no tags.
+    /// Asks EC2 whether this instance has the tag [`PROTECTED`]. Use this if the metadata does not expose tags.
     ///
     /// # Errors
-    /// [`CloudError`]
+    /// Returns a [`CloudError`] if the request fails.
     pub async fn is_tagged_protected(&self) -> Result<bool, CloudError> {
         let asked = BTreeMap::from([
             ("Action", "DescribeTags"),
@@ -144,24 +149,24 @@ impl Aws {
     }
 }
 
-/// One that cannot be read is a notice all the same: AWS gives it two minutes ahead.
+/// Parses a spot interruption notice. An unparsable notice still counts, because AWS gives only two minutes of warning.
 fn spot(text: &str) -> (String, Option<UnixMillis>) {
     let notice: Option<Spot> = serde_json::from_str(text).ok();
     let by = notice.as_ref().and_then(|notice| notice.time.parse::<Timestamp>().ok());
-    let action = notice.map_or_else(|| "takes".to_owned(), |notice| format!("is to {}", notice.action));
+    let action = notice.map_or_else(|| "is reclaiming".to_owned(), |notice| format!("will {}", notice.action));
     (format!("AWS {action} this spot instance"), by.map(wall))
 }
 
 fn maintenance(text: &str) -> Vec<(String, Option<UnixMillis>)> {
     let events: Vec<Maintenance> = serde_json::from_str(text).unwrap_or_else(|error| {
-        tracing::warn!(%error, text, "the metadata service lists maintenance in an unknown form");
+        tracing::warn!(%error, text, "cannot parse the maintenance events from the metadata service");
         Vec::new()
     });
     let is_open = |event: &Maintenance| !matches!(event.state.as_str(), "completed" | "canceled");
     let notice = |event: Maintenance| {
         let time = DateTime::strptime("%d %b %Y %H:%M:%S GMT", &event.not_before).ok();
         let time = time.and_then(|time| time.to_zoned(TimeZone::UTC).ok()).map(|time| wall(time.timestamp()));
-        (format!("AWS has maintenance of it ahead ({})", event.code), time)
+        (format!("AWS has scheduled maintenance for this instance ({})", event.code), time)
     };
     events.into_iter().filter(is_open).map(notice).collect()
 }
@@ -179,13 +184,13 @@ mod tests {
         let spot_notice = spot(r#"{"action":"terminate","time":"2017-09-18T08:22:00Z"}"#);
         assert_eq!(
             spot_notice,
-            ("AWS is to terminate this spot instance".to_owned(), Some(UnixMillis(1_505_722_920_000)))
+            ("AWS will terminate this spot instance".to_owned(), Some(UnixMillis(1_505_722_920_000)))
         );
-        assert_eq!(spot("soon"), ("AWS takes this spot instance".to_owned(), None));
+        assert_eq!(spot("soon"), ("AWS is reclaiming this spot instance".to_owned(), None));
         let listed = r#"[{"NotBefore":"21 Jan 2019 09:00:43 GMT","Code":"system-reboot","Description":"x",
             "EventId":"instance-event-1","NotAfter":"21 Jan 2019 09:17:23 GMT","State":"active"},
             {"NotBefore":"21 Jan 2019 09:00:43 GMT","Code":"instance-stop","State":"canceled"}]"#;
-        let reboot = "AWS has maintenance of it ahead (system-reboot)".to_owned();
+        let reboot = "AWS has scheduled maintenance for this instance (system-reboot)".to_owned();
         assert_eq!(maintenance(listed), [(reboot, Some(UnixMillis(1_548_061_243_000)))]);
         assert_eq!(maintenance("[]"), []);
         assert_eq!(maintenance("none"), []);
@@ -200,7 +205,7 @@ mod tests {
         outlook.is_ending = true;
         assert_eq!(outlook.farewell(None), said("spot", Some(UnixMillis(5)), true));
         outlook.notices.clear();
-        assert_eq!(outlook.farewell(None), said("its group ends it", None, true));
+        assert_eq!(outlook.farewell(None), said("its Auto Scaling group is terminating it", None, true));
         assert_eq!(Outlook::default().farewell(None), None);
     }
 }

@@ -1,4 +1,5 @@
-//! AWS Secrets Manager, for a machine's first boot: whoever may describe instances reads their user data.
+//! Reads secrets from AWS Secrets Manager at a machine's first boot. Secrets cannot go in user data, because anyone who
+//! may describe instances can read it.
 
 use mtxfleet_leader::cloud::CloudError;
 use serde::Deserialize;
@@ -15,13 +16,13 @@ struct Given {
 }
 
 impl Aws {
-    /// The text of a secret, by its name or ARN.
+    /// Returns the value of the secret with this name or ARN.
     ///
     /// # Errors
-    /// [`CloudError`]; no error shows any of it.
+    /// Returns a [`CloudError`], which never contains the secret.
     pub async fn secret(&self, id: &str) -> Result<String, CloudError> {
         let text = self.ask_json(ACTION, "secretsmanager.GetSecretValue", &json!({ "SecretId": id })).await?;
         let given = serde_json::from_str(&text).map(|given: Given| given.secret_string);
-        given.map_err(|_| CloudError::Failed(format!("{ACTION}: it has no text")))
+        given.map_err(|_| CloudError::Failed(format!("{ACTION}: the secret has no string value")))
     }
 }

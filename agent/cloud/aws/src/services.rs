@@ -1,4 +1,5 @@
-//! Services of which a call or two are needed: no crate of the SDK is linked for them.
+//! Signed HTTP calls to AWS services of which only one or two actions are needed, so that their SDK crates need not be
+//! linked.
 
 use aws_sdk_autoscaling::config::endpoint::{DefaultResolver, Params, ResolveEndpoint};
 use mtxfleet_leader::cloud::{CALL_WITHIN, CloudError};
@@ -12,16 +13,17 @@ use crate::signing::Signer;
 use crate::storage::element;
 
 impl Aws {
-    /// Of a service that speaks JSON; `target`: as its protocol names the action.
+    /// Calls a service that uses the JSON protocol. `target` is the value of the `X-Amz-Target` header.
     pub(crate) async fn ask_json(&self, action: &str, target: &str, body: &Value) -> Result<String, CloudError> {
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", target)];
         self.ask(action, &headers, body.to_string()).await
     }
 
-    /// `action` as in a policy, where it begins with the service as addresses and signatures name it. What it answers.
+    /// Sends a signed POST request and returns the response body. `action` is the IAM action name, whose prefix selects
+    /// the service for both the URL and the signature.
     ///
     /// # Errors
-    /// [`CloudError`], where it refuses or there is no answer. It shows nothing of `body`.
+    /// Returns a [`CloudError`] if the request fails or is rejected. The error never contains `body`.
     pub(crate) async fn ask(&self, action: &str, headers: &[(&str, &str)], body: String) -> Result<String, CloudError> {
         let failed = |why: String| CloudError::Failed(format!("{action}: {why}"));
         let settings = self.settings();
@@ -37,7 +39,7 @@ impl Aws {
         if status.is_success() {
             return Ok(text);
         }
-        // Its own words, `AccessDeniedException` and the like; EC2's are in XML.
+        // Extract the error code, such as `AccessDeniedException`. EC2 returns it in XML instead of JSON.
         let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
         let code = refusal["__type"].as_str().or_else(|| element(&text, "Code")).unwrap_or_default();
         if errors::is_stale(code) {
@@ -47,7 +49,8 @@ impl Aws {
     }
 }
 
-/// Its ending is that of the region's partition, of which the SDK has a list.
+/// Returns the URL of a service. The domain depends on the region's partition, so it is taken from the SDK's Auto
+/// Scaling endpoint.
 async fn address(service: &str, region: &str) -> Result<String, String> {
     let asked = Params::builder().region(region).build().map_err(|error| error.to_string())?;
     let known = DefaultResolver::new();

@@ -1,4 +1,4 @@
-//! Signatures of calls that no SDK in this program makes.
+//! Signs requests with AWS Signature Version 4, for the calls that this crate makes without an SDK.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -14,13 +14,14 @@ use reqwest::{Client, Method, RequestBuilder};
 pub(crate) struct Signer<'a> {
     pub credentials: Credentials,
     pub region: &'a str,
-    /// As a signature's scope names it.
+    /// The service name used in the signature's scope.
     pub service: &'a str,
     pub now: UnixMillis,
 }
 
 impl Signer<'_> {
-    /// With `headers` and its signature, and without a body yet. `body`: `None` where it is not signed.
+    /// Builds a signed request with `headers` but does not attach the body. Pass `None` as `body` for an unsigned
+    /// payload.
     pub(crate) fn request(
         self,
         client: &Client,
@@ -31,7 +32,7 @@ impl Signer<'_> {
     ) -> Result<RequestBuilder, String> {
         let mut settings = SigningSettings::default();
         if body.is_none() {
-            // As S3 has it.
+            // These are the signing settings that S3 requires.
             settings.payload_checksum_kind = PayloadChecksumKind::XAmzSha256;
             settings.percent_encoding_mode = PercentEncodingMode::Single;
             settings.uri_path_normalization_mode = UriPathNormalizationMode::Disabled;

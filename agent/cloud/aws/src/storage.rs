@@ -1,8 +1,9 @@
-//! Objects by S3's protocol, at AWS or anywhere else: put, got and listed. The SDK for it is larger than all the others together,
-//! so these calls are signed and made here.
+//! A minimal client for S3 and S3-compatible object stores, with put, get and list. The S3 SDK is larger than all the
+//! other AWS crates together, so this module signs and sends the requests itself.
 //!
-//! A bucket is named by the path, `https://HOST/BUCKET/FOLDER`, or by the host, `https://BUCKET.HOST/FOLDER`. No URL says which, and
-//! some storages take one way only. So a list is tried by path and then by host, and what has answered one stays.
+//! A bucket can be addressed by path (`https://HOST/BUCKET/PREFIX`) or by host (`https://BUCKET.HOST/PREFIX`). The URL
+//! does not reveal which style is meant, and some stores support only one. The first listing therefore tries both, and
+//! the style that works is used from then on.
 
 mod put;
 
@@ -24,13 +25,13 @@ use crate::endpoints::{self, EndpointError};
 use crate::errors;
 use crate::signing::Signer;
 
-/// For a connection, and between two pieces of an answer.
+/// The timeout for connecting, and for each read of a response.
 const STALL: Duration = Duration::from_secs(10);
 
-/// Whose credentials sign.
+/// The source of the credentials that sign requests.
 #[derive(Debug, Clone)]
 pub enum Keys {
-    /// Of the instance's role.
+    /// The credentials of the instance's IAM role.
     OfRole(Aws),
     Fixed {
         id: String,
@@ -38,61 +39,62 @@ pub enum Keys {
     },
 }
 
-/// A bucket, or a part of one. Cheap to clone.
+/// A bucket, or a key prefix within one. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Storage {
-    /// Where its bucket may be, the likelier first.
+    /// The possible locations of the bucket, most likely first.
     places: Arc<[Location]>,
-    /// The one that has listed something, or would have.
+    /// The index of the location at which a listing has succeeded.
     found: Arc<OnceLock<usize>>,
     region: String,
     keys: Keys,
     http: reqwest::Client,
-    /// For what is large.
+    /// The client for uploads, which has no read timeout.
     puts: reqwest::Client,
-    /// It has refused an object without a checksum. Others have none: that costs a file's second reading.
+    /// Whether the store has rejected an upload without a checksum. Checksums are sent only if needed, because they
+    /// require reading the file twice.
     wants_sums: Arc<AtomicBool>,
-    /// Bytes of a file that go at once.
+    /// The size of each part of a multipart upload, in bytes.
     part: u64,
     wall: fn() -> UnixMillis,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 struct Location {
-    /// Without a slash at its end.
+    /// The bucket's URL, without a trailing slash.
     bucket: String,
-    /// What all keys begin with: empty, or with a slash at its end.
+    /// The prefix of all keys. It is empty or ends with a slash.
     prefix: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Object {
-    /// Without the prefix of the storage.
+    /// The key, without the storage's prefix.
     pub key: String,
     pub size: u64,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    #[error("{0}: the storage does not answer: {1}")]
+    #[error("{0}: the object store is not responding: {1}")]
     Away(&'static str, String),
-    /// `s3:PutObject` and the like, as in a policy.
-    #[error("{0}: the storage answers {1}")]
+    /// The store rejected a request. The first field is the IAM action name, such as `s3:PutObject`.
+    #[error("{0}: the object store returned {1}")]
     Refused(&'static str, ErrorAnswer),
-    #[error("there are no credentials: {0}")]
+    #[error("cannot get credentials: {0}")]
     NoCredentials(String),
-    #[error("it cannot be signed: {0}")]
+    #[error("cannot sign the request: {0}")]
     Unsigned(String),
-    /// Of the file that was to go there.
+    /// The file to upload could not be read.
     #[error(transparent)]
     File(#[from] std::io::Error),
 }
 
-/// What a storage says in the place of what was asked for.
+/// An error response from the object store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ErrorAnswer {
     pub status: StatusCode,
-    /// Such as `AccessDenied`; empty where it has none.
+    /// The error code, such as `AccessDenied`, or an empty string if there is none.
     pub code: String,
 }
 
@@ -103,7 +105,7 @@ impl std::fmt::Display for ErrorAnswer {
 }
 
 impl StorageError {
-    /// And not of the file that was to go there.
+    /// Whether the error concerns the store and not the local file.
     pub const fn is_of_storage(&self) -> bool {
         !matches!(self, Self::File(_))
     }
@@ -124,26 +126,26 @@ impl Location {
 }
 
 impl Storage {
-    /// `url`: `https://HOST/BUCKET` or `https://BUCKET.HOST`, and a folder of it behind that, or nothing. Asked by the proxy that the
-    /// environment names.
+    /// Creates a client for `https://HOST/BUCKET` or `https://BUCKET.HOST`, optionally followed by a key prefix.
+    /// Requests use the proxy configured in the environment.
     ///
     /// # Errors
-    /// [`EndpointError`], or a client that cannot be made.
+    /// Returns an [`EndpointError`] if the URL is not allowed.
     pub fn new(url: &Url, region: String, keys: Keys, wall: fn() -> UnixMillis) -> Result<Self, EndpointError> {
         endpoints::check("archive.url", url)?;
-        // Without any option set this cannot fail but for a missing TLS provider, which `main` installs.
+        // Building a client can fail only if the TLS provider is missing, and `main` installs it.
         let client = || reqwest::Client::builder().connect_timeout(STALL);
-        // A read time-out counts from the begin of a request, while its body is sent, too.
+        // A read timeout also runs while the request body is being sent, so the upload client has none.
         let (http, puts) = (client().read_timeout(STALL).build(), client().build());
         let (places, found, wants_sums) = (Location::all(url).into(), Arc::default(), Arc::default());
         let (http, puts, part) = (http.unwrap_or_default(), puts.unwrap_or_default(), put::PART);
         Ok(Self { places, found, region, keys, http, puts, wants_sums, part, wall })
     }
 
-    /// `None` when there is no such object.
+    /// Fetches an object, or returns `None` if it does not exist.
     ///
     /// # Errors
-    /// [`StorageError`].
+    /// Returns a [`StorageError`] if the request fails.
     pub async fn get(&self, key: &str) -> Result<Option<Response>, StorageError> {
         match self.call("s3:GetObject", Method::GET, &self.url_of(key), |request| request).await {
             Ok(answer) => Ok(Some(answer)),
@@ -152,11 +154,11 @@ impl Storage {
         }
     }
 
-    /// What lies in a folder, without those below it, in order and behind the key `after`: some thousand at most. An empty answer
-    /// is the end.
+    /// Lists about a thousand objects directly under `directory`, in key order and starting after the key `after`. An
+    /// empty result marks the end.
     ///
     /// # Errors
-    /// [`StorageError`].
+    /// Returns a [`StorageError`] if the request fails.
     pub async fn list(&self, folder: &str, after: &str) -> Result<Vec<Object>, StorageError> {
         let known = self.found.get().copied();
         let mut refused = None;
@@ -171,7 +173,7 @@ impl Storage {
                 Err(error) => return Err(error),
             }
         }
-        Err(refused.unwrap_or_else(|| StorageError::Unsigned("there is no place".to_owned())))
+        Err(refused.unwrap_or_else(|| StorageError::Unsigned("no bucket location is known".to_owned())))
     }
 
     async fn list_at(&self, place: &Location, folder: &str, after: &str) -> Result<Vec<Object>, StorageError> {
@@ -183,17 +185,18 @@ impl Storage {
         let answer = self.call(LIST, Method::GET, url.as_str(), |request| request.timeout(STALL)).await?;
         let status = answer.status();
         let text = answer.text().await.map_err(|error| away(LIST, error))?;
-        let none = || StorageError::Refused(LIST, ErrorAnswer { status, code: "and no list of a bucket".to_owned() });
+        let none = || StorageError::Refused(LIST, ErrorAnswer { status, code: "without a bucket listing".to_owned() });
         objects(&text, &place.prefix).ok_or_else(none)
     }
 
-    /// Names of streams and recordings hold nothing that a URL would need escaped.
+    /// Returns an object's URL. Stream and recording names contain no characters that need escaping.
     fn url_of(&self, key: &str) -> String {
         let Location { bucket, prefix } = &self.places[self.found.get().copied().unwrap_or_default()];
         format!("{bucket}/{prefix}{key}")
     }
 
-    /// Signed, and once more where its credentials ended before their time. `with`: more of the request.
+    /// Sends a signed request, and retries once if the role's credentials are rejected as stale. `with` adds headers or
+    /// a body.
     async fn call(
         &self,
         action: &'static str,
@@ -231,7 +234,7 @@ impl Storage {
     }
 }
 
-/// Of a `ListBucketResult`; `None`: it is something else, such as all buckets of this host.
+/// Parses a `ListBucketResult`. Returns `None` for any other document, such as the list of all buckets.
 fn objects(text: &str, prefix: &str) -> Option<Vec<Object>> {
     let mut document = Document::new(text);
     let mut root = document.root_element().ok().filter(|root| root.start_el().local() == "ListBucketResult")?;
@@ -265,7 +268,7 @@ async fn refused(answer: Response) -> ErrorAnswer {
     ErrorAnswer { status, code: element(&text, "Code").unwrap_or_default().to_owned() }
 }
 
-/// The text of the first element of this name.
+/// Returns the text of the first XML element with this name.
 pub(crate) fn element<'a>(document: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = document.split_once(&format!("<{name}>"))?;
     rest.split_once("</").map(|(text, _)| text)

@@ -1,5 +1,5 @@
-//! This machine's place in target groups of network and application load balancers: those that are attached to its Auto Scaling
-//! group, and those that the configuration names.
+//! Registers and deregisters this instance in the target groups of Network and Application Load Balancers. It uses the
+//! target groups attached to the Auto Scaling group and those in the configuration.
 
 use aws_sdk_elasticloadbalancingv2::types::{
     TargetDescription, TargetHealthReasonEnum, TargetHealthStateEnum as Health, TargetTypeEnum,
@@ -8,31 +8,34 @@ use mtxfleet_leader::cloud::CloudError;
 
 use crate::aws::Aws;
 
-/// Of an agent's HTTP API, by default. Whoever asks there holds no stream, and asks again.
+/// The default port of the agent's HTTP API. Its clients hold no stream and simply retry.
 const AGENTS_PORT: i32 = 8780;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TargetGroup {
     pub name: String,
     arn: String,
-    /// Its targets are addresses, and not instances.
+    /// Whether the targets are IP addresses instead of instance IDs.
     by_address: bool,
-    /// Of a network load balancer, which sends newcomers to streams for a while after it was told not to.
+    /// Whether the group carries streams through a Network Load Balancer, which keeps sending new connections for a
+    /// while after deregistration.
     pub lags: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Registration {
-    /// Newcomers may be sent here, now or once it is found healthy.
+    /// The instance gets new connections, now or once it is healthy.
     Registered,
-    /// It was taken out; whoever is connected may stay for a while.
+    /// The instance has been deregistered, and existing connections may continue for a while.
     Draining,
     Absent,
 }
 
 impl Aws {
+    /// Returns the target groups that this instance belongs in.
+    ///
     /// # Errors
-    /// [`CloudError`].
+    /// Returns a [`CloudError`] if a request fails.
     pub async fn target_groups(&self) -> Result<Vec<TargetGroup>, CloudError> {
         let settings = self.settings();
         let mut arns = settings.target_groups.clone();
@@ -57,8 +60,10 @@ impl Aws {
         Ok(groups.collect())
     }
 
+    /// Returns this instance's registration state in `group`.
+    ///
     /// # Errors
-    /// [`CloudError`].
+    /// Returns a [`CloudError`] if the request fails.
     pub async fn place(&self, group: &TargetGroup) -> Result<Registration, CloudError> {
         let call = self.elb().await?.describe_target_health().target_group_arn(&group.arn).targets(self.target(group));
         let answer = match call.send().await {
@@ -73,14 +78,14 @@ impl Aws {
         Ok(match health.and_then(|health| health.state()) {
             Some(Health::Draining | Health::UnhealthyDraining) => Registration::Draining,
             None => Registration::Absent,
-            // `unused` is also one that is there while no balancer uses its group.
+            // A registered target is also `unused` if no load balancer uses its group.
             Some(Health::Unused) if reason == Some(&TargetHealthReasonEnum::NotRegistered) => Registration::Absent,
             Some(_) => Registration::Registered,
         })
     }
 
     /// # Errors
-    /// [`CloudError`].
+    /// Returns a [`CloudError`] if the request fails.
     pub async fn register(&self, group: &TargetGroup) -> Result<(), CloudError> {
         let call = self.elb().await?.register_targets().target_group_arn(&group.arn).targets(self.target(group));
         let done = call.send().await.map_err(|error| self.failed("elasticloadbalancing:RegisterTargets", error));
@@ -88,14 +93,14 @@ impl Aws {
     }
 
     /// # Errors
-    /// [`CloudError`].
+    /// Returns a [`CloudError`] if the request fails.
     pub async fn deregister(&self, group: &TargetGroup) -> Result<(), CloudError> {
         let call = self.elb().await?.deregister_targets().target_group_arn(&group.arn).targets(self.target(group));
         let done = call.send().await.map_err(|error| self.failed("elasticloadbalancing:DeregisterTargets", error));
         done.map(|_| ())
     }
 
-    /// On the group's own port.
+    /// Describes this instance as a target on the group's default port.
     fn target(&self, group: &TargetGroup) -> TargetDescription {
         let machine = &self.settings().machine;
         let id = if group.by_address { machine.address.as_str() } else { machine.instance.as_str() };

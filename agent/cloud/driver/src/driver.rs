@@ -1,4 +1,5 @@
-//! What a kind of cloud has to do. A new one is a module that implements [`Driver`], and a line in [`start`].
+//! The interface that each cloud driver implements. To add a driver, implement [`Driver`] in a new module and add it to
+//! [`start`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,29 +19,30 @@ use crate::settings::CloudDriver;
 
 #[async_trait]
 pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
-    /// Lists, grows or ends. Dropped, it leaves nothing running.
+    /// Lists the group, sets its size or terminates an instance. Dropping the future must leave nothing running.
     async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError>;
 
-    /// Its calls may take minutes, and not seconds.
+    /// Returns true if calls may take minutes rather than seconds.
     fn is_slow(&self) -> bool {
         false
     }
 
-    /// Only asked of one that has told the node of a hook.
+    /// Answers a lifecycle hook. This is only called on a driver that has reported a hook to the node.
     async fn answer_hook(&self, _: HookAsk) -> Result<HookAnswer, CloudError> {
         Ok(HookAnswer::Over)
     }
 
-    /// The cloud's own, which this machine is to be in while it serves.
+    /// Returns the cloud's own load balancer, in which this instance is registered while it serves.
     fn load_balancer(&self) -> Option<Arc<dyn LoadBalancer>> {
         None
     }
 
-    /// Machines whose agents are alive, and answer for themselves, and others that were replaced, for which nobody does.
+    /// Receives the instances whose agents are alive and answer their own hooks, and the replaced instances that have
+    /// no agent to do so.
     fn set_heard(&self, _live: &BTreeSet<InstanceId>, _replaced: &BTreeSet<InstanceId>) {}
 }
 
-/// `events`: for what the cloud announces by itself.
+/// Creates the configured driver. `events` receives the cloud's own notifications, such as termination notices.
 pub(crate) fn start(
     settings: &CloudDriver,
     cluster: &ClusterName,

@@ -1,4 +1,5 @@
-//! Driver `exec`: the operator's own commands, as `docs/ref/cloud.md` describes them.
+//! The `exec` driver, which runs commands that the operator provides. `docs/ref/cloud.md` specifies their input and
+//! output.
 
 use std::process::Stdio;
 
@@ -11,12 +12,12 @@ use tokio::process::{Child, Command};
 
 use super::{Driver, Listing};
 
-/// Of the contract; raised when an old program would misread a call.
+/// The protocol version. Increase it if an existing command would misread a request.
 const VERSION: u32 = 1;
 
-/// An answer is not longer: some thousand instances.
+/// The maximum size of a command's output, which is enough for several thousand instances.
 const ANSWER_MAX: u64 = 1 << 20;
-/// What is kept of standard error.
+/// The amount of standard error that is kept.
 const ERROR_MAX: u64 = 16 << 10;
 
 /// `EX_TEMPFAIL` and `EX_NOPERM` of sysexits(3).
@@ -31,7 +32,7 @@ pub(super) struct Exec {
     pub(super) end: Vec<String>,
 }
 
-/// The line on standard input.
+/// The JSON request that a command receives on standard input.
 #[derive(Debug, Serialize)]
 struct Asked<'a> {
     version: u32,
@@ -41,7 +42,7 @@ struct Asked<'a> {
     call: &'a CloudCall,
 }
 
-/// What a program did.
+/// The exit code and output of a command.
 struct Ran {
     code: Option<i32>,
     output: Vec<u8>,
@@ -55,7 +56,8 @@ impl Driver for Exec {
     }
 
     async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
-        // By its key: what is said here is in decisions, which everybody may read, and the arguments may hold a secret.
+        // Name the command by its configuration key. Errors appear in public decisions, and the arguments may contain a
+        // secret.
         let (shown, command) = match call {
             CloudCall::Describe => ("cloud.list", &self.list),
             CloudCall::SetDesired { .. } => ("cloud.grow", &self.grow),
@@ -69,7 +71,7 @@ impl Driver for Exec {
             tracing::warn!(command = shown, "{}", ran.error.trim_end());
         }
         let last = ran.error.lines().map(str::trim).rfind(|line| !line.is_empty());
-        let said = last.map_or_else(|| format!("{shown} says no reason"), str::to_owned);
+        let said = last.map_or_else(|| format!("{shown} gave no reason"), str::to_owned);
         match ran.code {
             Some(0) => {}
             Some(THROTTLED) => return Err(CloudError::Throttled(said)),
@@ -81,22 +83,22 @@ impl Driver for Exec {
             return Ok(CloudAnswer::Done);
         }
         if ran.output.len() as u64 > ANSWER_MAX {
-            return Err(CloudError::Failed(format!("{shown} answers more than 1 MiB")));
+            return Err(CloudError::Failed(format!("{shown} printed more than 1 MiB")));
         }
-        // A program was asked for one role and need not repeat it.
+        // The command was called for one role, so its output may omit the role.
         let mut answer: serde_json::Value = serde_json::from_slice(&ran.output)
-            .map_err(|error| CloudError::Failed(format!("{shown} answers no JSON: {error}")))?;
+            .map_err(|error| CloudError::Failed(format!("{shown} printed invalid JSON: {error}")))?;
         if let Some(fields) = answer.as_object_mut() {
             fields.entry("role").or_insert_with(|| role.as_str().into());
         }
         let listing: Listing = serde_json::from_value(answer).map_err(|error| {
-            CloudError::Failed(format!("{shown} answers another JSON than docs/ref/cloud.md says: {error}"))
+            CloudError::Failed(format!("the output of {shown} does not match the format in docs/ref/cloud.md: {error}"))
         })?;
         listing.whole(role)
     }
 }
 
-/// Kills the whole process group when it is dropped before the program has ended: a call that took too long.
+/// Kills the command's whole process group if it is dropped before the command exits, as on a timeout.
 struct Guard(Option<Pid>);
 
 impl Drop for Guard {
@@ -121,7 +123,7 @@ async fn run(command: &[String], input: &[u8]) -> std::io::Result<Ran> {
     let (mut stdin, output, error) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let tell = async {
         if let Some(stdin) = &mut stdin {
-            // A program that does not read what it is told may do so.
+            // Ignore errors, because a command does not have to read its input.
             _ = stdin.write_all(input).await;
         }
         drop(stdin);
@@ -133,17 +135,17 @@ async fn run(command: &[String], input: &[u8]) -> std::io::Result<Ran> {
 
 async fn ended(child: &mut Child, guard: &mut Guard) -> std::io::Result<Option<i32>> {
     let status = child.wait().await?;
-    // Its number may be another's from now on.
+    // The process ID may be reused from now on.
     guard.0 = None;
     Ok(status.code())
 }
 
-/// Reads to the end, and keeps as much of it as `most`.
+/// Reads to the end of the stream and keeps the first `max_bytes`.
 async fn bounded(from: Option<impl AsyncRead + Unpin>, most: u64) -> std::io::Result<Vec<u8>> {
     let mut kept = Vec::new();
     let Some(mut from) = from else { return Ok(kept) };
     (&mut from).take(most).read_to_end(&mut kept).await?;
-    // The rest is read away, or the program would wait for ever.
+    // Discard the rest, or the command would block on a full pipe.
     tokio::io::copy(&mut from, &mut tokio::io::sink()).await?;
     Ok(kept)
 }

@@ -1,12 +1,13 @@
-//! The cloud: starts and ends machines. One driver for each kind, all behind the same calls. One that has hooks also says what is
-//! to become of this machine, and is answered.
+//! Launches and terminates instances through a cloud driver. All drivers offer the same calls. A driver with lifecycle
+//! hooks also reports when this instance is about to be terminated, and answers the hooks.
 //!
 //! ```text
 //!  event loop -- CloudAsk --> CloudHandle --> a task for each call --> driver --HTTP, or a program--> the cloud
 //!             <-- Event -------------------------------------------
 //! ```
-//! A call has 3 s, one by the operator's own command minutes, while the lease lasts that allows it. None is repeated here: whether to
-//! ask again is the node's decision. `docs/ref/cloud.md` says what a driver's other side has to do.
+//! A call times out after 3 s. A command of the `exec` driver may take minutes, as long as the orchestrator keeps its
+//! lease. Calls are never retried here, because the node decides that. `docs/ref/cloud.md` specifies what each driver
+//! expects.
 
 #[cfg(feature = "aws")]
 mod aws;
@@ -40,17 +41,18 @@ pub use aws::{secret, send_logs, user_data};
 use driver::Driver;
 pub use stats::{CloudStats, FIGURES};
 
-/// For a command that lists.
+/// The timeout of the `exec` driver's list command.
 const COMMAND_WITHIN: Duration = Duration::from_secs(60);
-/// One that grows the group or ends a machine has so many times as long: a provider's own tools may wait until that is done.
+/// Commands that grow the group or terminate an instance get this multiple of the timeout, because a provider's tools
+/// may wait for completion.
 const TIMES_TO_ACT: u32 = 10;
-/// The node hears so often that a command is still at it.
+/// How often the node is notified that a command is still running.
 const GOES_ON_EVERY: Duration = Duration::from_secs(2);
 
-/// What nobody has read yet.
+/// The capacity of the event channel.
 const EVENTS_WAITING: usize = 64;
 
-/// A listing as both drivers read it: a part of one says so.
+/// A group listing from the `local` or `exec` driver. It is only used if it is marked as complete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     #[serde(default)]
@@ -63,33 +65,34 @@ impl Listing {
     fn whole(self, role: Role) -> Result<CloudAnswer, CloudError> {
         if !self.complete {
             let some = self.group.instances.len();
-            return Err(CloudError::Incomplete(format!("{some} instance(s), and it does not say that these are all")));
+            return Err(CloudError::Incomplete(format!("the listing is not marked as complete (instances listed: {some})")));
         }
         let mut ids: Vec<_> = self.group.instances.iter().map(|instance| &instance.id).collect();
         ids.sort();
         if let Some(twice) = ids.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(CloudError::Incomplete(format!("{} is in it twice", twice[0])));
+            return Err(CloudError::Incomplete(format!("{} is listed twice", twice[0])));
         }
         if self.group.role != role {
-            return Err(CloudError::Failed(format!("it lists the group for {}", self.group.role)));
+            return Err(CloudError::Failed(format!("the listing is for the {} group", self.group.role)));
         }
         Ok(CloudAnswer::Group(self.group))
     }
 }
 
-/// What the cloud says of this machine; `None`: it says nothing. Waits until there is an answer, and until the machine is to serve.
+/// Returns this instance's metadata, or `None` if the driver has no metadata service. Waits until the service responds
+/// and the instance has left any warm pool.
 ///
 /// # Errors
-/// Where nobody can be asked.
+/// Fails if the metadata client cannot be created.
 pub async fn this_machine(driver: &CloudDriver, cluster: &ClusterName, role: Role) -> anyhow::Result<Option<Machine>> {
     let CloudDriver::Aws(aws) = driver else { return Ok(None) };
     aws::machine(aws, cluster, role).await.map(Some)
 }
 
-/// Who signs for this machine with its own role, and the region that it is in; `None` where it has none.
+/// Returns the signer for this instance's IAM role and its region, or `None` if the driver is not `aws`.
 ///
 /// # Errors
-/// When nobody could be asked for credentials.
+/// Fails if the credentials client cannot be created.
 #[cfg(feature = "aws")]
 pub fn role_of_machine(
     driver: Option<&CloudDriver>,
@@ -100,10 +103,10 @@ pub fn role_of_machine(
     Ok(Some((aws::aws(aws, cluster, role)?, aws.machine.region.clone())))
 }
 
-/// Nobody does without AWS's crates.
+/// Returns `None`, because this build has no AWS support.
 ///
 /// # Errors
-/// None.
+/// Never fails.
 #[cfg(not(feature = "aws"))]
 pub fn role_of_machine<Signer>(
     _: Option<&CloudDriver>,
@@ -113,7 +116,7 @@ pub fn role_of_machine<Signer>(
     Ok(None)
 }
 
-/// Gives calls to the cloud. Nothing here waits.
+/// Starts calls to the cloud without blocking. Results arrive as events.
 #[derive(Debug, Clone)]
 pub struct CloudHandle {
     driver: Arc<dyn Driver>,
@@ -127,7 +130,7 @@ pub struct CloudHandle {
 
 impl CloudHandle {
     /// # Errors
-    /// When the HTTP client cannot be made.
+    /// Fails if the HTTP client cannot be created.
     pub fn new(
         driver: &CloudDriver,
         cluster: &ClusterName,
@@ -141,7 +144,7 @@ impl CloudHandle {
         Ok((cloud, receiver))
     }
 
-    /// There is always an answer, [`Event::CloudAnswered`].
+    /// Starts a call. It always results in one [`Event::CloudAnswered`].
     pub fn ask(&self, ask: CloudAsk) {
         let cloud = self.clone();
         tokio::spawn(async move {
@@ -150,17 +153,17 @@ impl CloudHandle {
             cloud.stats.called(&call, &answer);
             match &answer {
                 Err(error) => {
-                    tracing::warn!(call = name(&call), %error, "the cloud did not do as asked; it is asked again")
+                    tracing::warn!(call = name(&call), %error, "cloud call failed; retrying")
                 }
-                Ok(_) if call != CloudCall::Describe => tracing::info!(?call, "the cloud did as asked"),
+                Ok(_) if call != CloudCall::Describe => tracing::info!(?call, "cloud call succeeded"),
                 Ok(_) => {}
             }
-            // An error means that the agent stops.
+            // Sending fails only when the agent is shutting down.
             _ = cloud.events.send(Event::CloudAnswered { number, answer }).await;
         });
     }
 
-    /// The answer comes within [`CALL_WITHIN`], as [`Event::HookAnswered`].
+    /// Answers a lifecycle hook. The result arrives within [`CALL_WITHIN`] as [`Event::HookAnswered`].
     pub fn answer_hook(&self, ask: HookAsk) {
         let Self { driver, events, .. } = self.clone();
         tokio::spawn(async move {
@@ -168,23 +171,24 @@ impl CloudHandle {
             let answer = tokio::time::timeout(CALL_WITHIN, driver.answer_hook(ask)).await;
             let answer: Result<HookAnswer, _> = answer.unwrap_or(Err(CloudError::TimedOut));
             if let Err(error) = &answer {
-                tracing::warn!(%error, "the group's hook was not answered; it is tried again");
+                tracing::warn!(%error, "cannot answer the group's lifecycle hook; retrying");
             }
             _ = events.send(Event::HookAnswered { number, answer }).await;
         });
     }
 
-    /// What an orchestrator had ordered ends with its lease.
+    /// Sets whether this node is the orchestrator. Commands that require the lease are killed when it is lost.
     pub fn set_acts(&self, acts: bool) {
         self.acts.send_replace(acts);
     }
 
-    /// The cloud's own, if it has one.
+    /// Returns the cloud's own load balancer, if the driver has one.
     pub fn load_balancer(&self) -> Option<Arc<dyn LoadBalancer>> {
         self.driver.load_balancer()
     }
 
-    /// Machines whose agents are alive, and answer for themselves, and others that were replaced, for which nobody does.
+    /// Passes on the instances whose agents are alive and answer their own hooks, and the replaced instances that have
+    /// no agent to do so.
     pub fn set_heard(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
         self.driver.set_heard(live, replaced);
     }
@@ -194,7 +198,7 @@ impl CloudHandle {
     }
 
     async fn call(&self, ask: CloudAsk) -> Result<CloudAnswer, CloudError> {
-        // This process may have been frozen since it was asked.
+        // Check the lease again, because this process may have been paused since the call was requested.
         if ask.not_after.is_some_and(|limit| self.clock.mono() + CALL_WITHIN > limit) {
             return Err(CloudError::TooLate);
         }
@@ -204,16 +208,16 @@ impl CloudHandle {
         if !self.driver.is_slow() {
             return tokio::time::timeout(CALL_WITHIN, called).await.unwrap_or(Err(CloudError::TimedOut));
         }
-        // Dropped, a command is killed with all that it began.
+        // Dropping the call kills the command and all of its child processes.
         tokio::select! {
             answer = called => answer,
             why = self.patience_ends(number, within, not_after.is_some()) => {
-                Err(CloudError::Failed(format!("it was killed: {why}")))
+                Err(CloudError::Failed(format!("the command was killed: {why}")))
             }
         }
     }
 
-    /// Tells the node that a command goes on, for as long as it may.
+    /// Reports progress to the node until the command times out or the lease is lost. Returns the reason.
     async fn patience_ends(&self, number: u64, within: Duration, needs_lease: bool) -> String {
         let mut acts = self.acts.subscribe();
         let until = tokio::time::Instant::now() + within;
@@ -221,7 +225,7 @@ impl CloudHandle {
             tokio::select! {
                 () = tokio::time::sleep_until(until) => return format!("it took longer than {within:?}"),
                 Ok(()) = acts.changed(), if needs_lease => if !*acts.borrow_and_update() {
-                    return "the orchestrator that asked for it has lost its lease".to_owned();
+                    return "the orchestrator that started it lost its lease".to_owned();
                 },
                 () = tokio::time::sleep(GOES_ON_EVERY) => drop(self.events.send(Event::CloudGoesOn { number }).await),
             }
@@ -229,7 +233,7 @@ impl CloudHandle {
     }
 }
 
-/// What a call is called in logs and metrics.
+/// Returns the name of a call for logs and metrics.
 pub const fn name(call: &CloudCall) -> &'static str {
     match call {
         CloudCall::Describe => "describe",

@@ -1,4 +1,4 @@
-//! Driver `local`: `mtxfleet local-cloud` over HTTP.
+//! The `local` driver, which calls the HTTP API of `mtxfleet local-cloud`.
 
 use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError};
 use mtxfleet_wire::Role;
@@ -12,7 +12,7 @@ use super::{Driver, Listing};
 #[derive(Debug, Clone)]
 pub(super) struct Local {
     client: Client,
-    /// Without a slash at its end.
+    /// The base URL, without a trailing slash.
     url: String,
 }
 
@@ -23,7 +23,7 @@ struct ErrorBody {
 
 impl Local {
     pub(super) fn new(url: &Url) -> anyhow::Result<Self> {
-        // No connection is kept: a call is rare, and one on a connection that was closed meanwhile fails.
+        // Do not pool connections. Calls are rare, and a call on a connection that has since closed would fail.
         let client = Client::builder().pool_max_idle_per_host(0).no_proxy().build()?;
         Ok(Self { client, url: url.as_str().trim_end_matches('/').to_owned() })
     }
@@ -43,14 +43,14 @@ impl Driver for Local {
                 self.client.post(format!("{group}/end")).json(&body)
             }
         };
-        let failed = |error: reqwest::Error| CloudError::Failed(format!("no answer at {}: {error}", self.url));
+        let failed = |error: reqwest::Error| CloudError::Failed(format!("no response from {}: {error}", self.url));
         let answer = request.send().await.map_err(failed)?;
         let status = answer.status();
         let body = answer.text().await.map_err(failed)?;
         if status.is_success() {
             return match call {
                 CloudCall::Describe => serde_json::from_str::<Listing>(&body)
-                    .map_err(|error| CloudError::Failed(format!("its listing cannot be read: {error}")))?
+                    .map_err(|error| CloudError::Failed(format!("cannot parse the local cloud's listing: {error}")))?
                     .whole(role),
                 _ => Ok(CloudAnswer::Done),
             };

@@ -1,4 +1,4 @@
-//! In place of `aws` where this program was built without it: `make demo` does not wait for AWS's crates.
+//! A stub for the `aws` module in builds without that feature. `make demo` omits it to avoid compiling the AWS crates.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::driver::Driver;
 use crate::settings::{AwsCloud, Machine};
 
 const ABSENT: &str =
-    "this mtxfleet was built without AWS (for a demo?); build it with cargo build --release --locked -p mtxfleet";
+    "this mtxfleet was built without AWS support; rebuild it with cargo build --release --locked -p mtxfleet";
 
 pub(super) fn driver(
     _: &AwsCloud,

@@ -1,4 +1,4 @@
-//! `[cloud]`: what starts and ends machines.
+//! Reads the `[cloud]` section, which selects and configures the driver that launches and terminates instances.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use mtxfleet_wire::{ImageId, InstanceId};
 use toml::de::DeTable;
 use url::Url;
 
-/// The environment's name of this machine in its cloud; `mtxfleet local-cloud` sets it.
+/// The environment variable with this machine's instance ID. `mtxfleet local-cloud` sets it.
 pub const INSTANCE: &str = "MTXFLEET_INSTANCE";
 
-/// `[cloud]`.
+/// The `[cloud]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cloud {
     pub driver: CloudDriver,
@@ -23,11 +23,11 @@ pub struct Cloud {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CloudDriver {
-    /// `mtxfleet local-cloud`, at this address.
+    /// `mtxfleet local-cloud` at this URL.
     Local {
         url: Url,
     },
-    /// The operator's own commands: program and arguments each.
+    /// The operator's commands, each as a program followed by its arguments.
     Exec {
         list: Vec<String>,
         grow: Vec<String>,
@@ -37,13 +37,13 @@ pub enum CloudDriver {
 }
 
 impl CloudDriver {
-    /// What this machine was started from, where the cloud says so.
+    /// Returns the image that this instance was launched from, if the cloud reports it.
     pub fn image(&self) -> Option<&ImageId> {
         if let Self::Aws(aws) = self { aws.machine.image.as_ref() } else { None }
     }
 }
 
-/// `[cloud.aws]`. Endpoints are AWS's own where there is `None`.
+/// The `[cloud.aws]` section. An unset endpoint defaults to AWS's own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AwsCloud {
     pub metadata_url: Option<Url>,
@@ -53,21 +53,22 @@ pub struct AwsCloud {
     pub machine: Machine,
 }
 
-/// What the metadata service says of this machine: it stands in for keys of `[node]` that are absent.
+/// This instance's metadata, which supplies defaults for the keys of `[node]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Machine {
     pub instance: InstanceId,
     pub region: String,
     pub zone: String,
     pub address: String,
-    /// At which it is reached from outside.
+    /// The instance's public IP address.
     pub public: Option<String>,
     pub group: Option<String>,
     pub image: Option<ImageId>,
 }
 
 impl Machine {
-    /// For who only reads the file, perhaps elsewhere; a command that looks for the agent beside it finds it.
+    /// Returns placeholder metadata, for commands that only read the file. Its loopback address lets them find the
+    /// local agent.
     pub fn not_asked() -> Self {
         let instance = InstanceId::new("its-instance").expect("valid");
         let (region, zone, address) = (String::new(), String::new(), "127.0.0.1".to_owned());
@@ -82,38 +83,43 @@ enum Driver {
     Aws,
 }
 
-/// Whether this file leaves it to AWS who its machine is. Looked at before any section is read.
+/// Returns true if the file selects the `aws` driver. This is checked first, because instance metadata affects other
+/// sections.
 pub fn is_aws(document: &DeTable<'_>) -> bool {
     let driver = document.get("cloud").and_then(|cloud| cloud.get_ref().get("driver"));
     driver.and_then(|driver| driver.get_ref().as_str()) == Some("aws")
 }
 
-/// `None`: no cloud, or an error was noted. `machine`: where that is for AWS to say.
+/// Reads `[cloud]`. Returns `None` if no driver is set or there is an error. `machine` is the instance metadata on AWS.
 pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> {
-    section.about("What [starts and ends machines](cloud.md). Without it the fleet reports and drains only.");
+    section.about("The [cloud driver](cloud.md) that launches and terminates instances. Without one, the fleet can drain \
+     nodes but does not add or replace them.");
     let drivers = [("local", Driver::Local), ("exec", Driver::Exec), ("aws", Driver::Aws)];
     let driver = section
-        .key("driver", "Processes on this machine, commands of your own, or AWS Auto Scaling groups.")
+        .key("driver", "`local` runs processes on this machine, `exec` runs your own commands, and `aws` uses Auto Scaling \
+         groups.")
         .optional_choice(&drivers);
     let is_aws = driver == Some(Driver::Aws);
     let url = section
-        .key("url", "Driver `local`: where `mtxfleet local-cloud` listens.")
+        .key("url", "URL of `mtxfleet local-cloud`, for the `local` driver.")
         .optional("http://127.0.0.1:8770", http_url);
     let list = section
-        .key("list", "Driver `exec`: the program that lists a group, and its arguments.")
+        .key("list", "Program and arguments that list a group's instances, for the `exec` driver.")
         .list(&["/usr/local/bin/list"], word);
-    let grow = section.key("grow", "The one that sets the size of a group.").list(&["/usr/local/bin/grow"], word);
-    let end = section.key("end", "The one that ends an instance.").list(&["/usr/local/bin/end"], word);
+    let grow = section.key("grow", "Program and arguments that set a group's size, for the `exec` driver.").list(&["/usr/local/bin/grow"], word);
+    let end = section.key("end", "Program and arguments that terminate an instance, for the `exec` driver.").list(&["/usr/local/bin/end"], word);
     let poll_every = section
-        .key("poll_every", "The orchestrator lists its group so often; with driver `aws` the default is 15 s.")
+        .key("poll_every", "How often the orchestrator lists its group. With the `aws` driver the default is 15 s.")
         .duration("5s", "100ms"..="10m");
-    // AWS counts the calls of a whole account. Before the fleet grows the group is listed anew in any case.
+    // Poll less often on AWS, whose rate limits apply to the whole account. The group is always listed again before it
+    // grows.
     let poll_every = if is_aws && !section.has("poll_every") { AWS_POLL_EVERY } else { poll_every };
     let boot_deadline = section
-        .key("boot_deadline", "An instance counts as launching for so long; one without a node after that is replaced.")
+        .key("boot_deadline", "How long an instance may take to join the fleet. An instance that has no node by then is replaced.")
         .duration("10m", "1s"..="1d");
     let at_most = section
-        .key("replace_at_most", "Machines replaced in ten minutes: what breaks more of them is not cured by new ones.")
+        .key("replace_at_most", "Maximum number of instances to replace in ten minutes. If more fail, new instances are unlikely to \
+         fix the cause.")
         .integer(3, 1..=1_000) as u32;
     let aws = aws(&section.table("aws"), machine);
 
@@ -127,13 +133,13 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
             Driver::Aws => &["aws"],
         };
         for key in keys.iter().filter(|key| section.has(key) && driver != Some(its_driver)) {
-            section.refuse(key, format!("does nothing without driver = {name:?}; write that, or take it away"));
+            section.refuse(key, format!("has no effect without driver = {name:?}; set that driver or remove this key"));
         }
     }
     let driver = match driver? {
         Driver::Local => {
             if !section.has("url") {
-                section.absent_key("url", "is missing; write for example url = \"http://127.0.0.1:8770\"");
+                section.absent_key("url", "is missing; set it, for example url = \"http://127.0.0.1:8770\"");
             }
             CloudDriver::Local { url: url? }
         }
@@ -141,7 +147,7 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
             for (key, command) in COMMANDS.iter().zip([&list, &grow, &end]) {
                 if command.is_empty() && section.are_good(&[key]) {
                     section
-                        .absent_key(key, &format!("is missing; write for example {key} = [\"/usr/local/bin/{key}\"]"));
+                        .absent_key(key, &format!("is missing; set it, for example {key} = [\"/usr/local/bin/{key}\"]"));
                 }
             }
             CloudDriver::Exec { list, grow, end }
@@ -157,19 +163,20 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
 
 fn aws(section: &Section<'_>, machine: Option<&Machine>) -> AwsCloud {
     section.about(
-        "With driver `aws` the metadata service gives what is absent of `node.id`, `advertise`, `zone`, \
-         `instance` and `mediamtx.webrtc_public`.",
+        "Settings for the `aws` driver. With this driver, instance metadata supplies the defaults of \
+         `node.id`, `node.advertise`, `node.zone`, `node.instance` and `mediamtx.webrtc_public`.",
     );
     let url = |key, meaning| section.key(key, meaning).optional("http://127.0.0.1:8771", http_url);
     AwsCloud {
-        metadata_url: url("metadata_url", "Another metadata service; also `AWS_EC2_METADATA_SERVICE_ENDPOINT`."),
-        autoscaling_url: url("autoscaling_url", "Another endpoint than the region's; also `AWS_ENDPOINT_URL`."),
-        elb_url: url("elb_url", "The same for load balancers."),
+        metadata_url: url("metadata_url", "Overrides the URL of the metadata service. You can also set `AWS_EC2_METADATA_SERVICE_ENDPOINT`."),
+        autoscaling_url: url("autoscaling_url", "Overrides the region's Auto Scaling endpoint. You can also set `AWS_ENDPOINT_URL`."),
+        elb_url: url("elb_url", "Overrides the region's Elastic Load Balancing endpoint. You can also set `AWS_ENDPOINT_URL`."),
         target_groups: section
-            .key("target_groups", "That this node is registered in, beside those attached to its Auto Scaling group.")
+            .key("target_groups", "ARNs of target groups to register this node in, in addition to those attached to its Auto \
+             Scaling group.")
             .list(&["arn:aws:elasticloadbalancing:..."], |text| match text.starts_with("arn:") {
                 true => Ok(text.to_owned()),
-                false => Err(format!("{text:?} is no ARN; write the whole one, arn:aws:elasticloadbalancing:...")),
+                false => Err(format!("{text:?} is not an ARN; use the full form, arn:aws:elasticloadbalancing:...")),
             }),
         machine: machine.cloned().unwrap_or_else(Machine::not_asked),
     }
@@ -181,7 +188,7 @@ const COMMANDS: [&str; 3] = ["list", "grow", "end"];
 
 fn word(text: &str) -> Result<String, String> {
     if text.is_empty() {
-        Err("holds an empty text; write a program, then its arguments".to_owned())
+        Err("contains an empty string; list the program followed by its arguments".to_owned())
     } else {
         Ok(text.to_owned())
     }

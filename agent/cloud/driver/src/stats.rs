@@ -1,4 +1,4 @@
-//! What is counted of the cloud, for `/metrics`.
+//! Counts cloud calls, group sizes and launch times for `/metrics`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,17 +12,17 @@ use mtxfleet_sys::figures::{Collector, Sample};
 figures! {
     FIGURES;
     counter CALLS = "mtxfleet_cloud_calls_total",
-        "Calls to the cloud; `too_late` ones were not made, since the lease might have ended first. Labels: \
-         `call`: `describe`, `set_desired`, `end`; `outcome`: `done`, `refused`, `throttled`, `incomplete`, \
-         `failed`, `timed_out`, `too_late`.";
-    gauge DESIRED = "mtxfleet_cloud_desired", "Instances that the group is to have, as listed last. Labels: `role`.";
+        "Calls to the cloud. The outcome `too_late` means that the call was skipped because the lease might \
+         have expired first. Labels: `call`: `describe`, `set_desired`, `end`; `outcome`: `done`, \
+         `refused`, `throttled`, `incomplete`, `failed`, `timed_out`, `too_late`.";
+    gauge DESIRED = "mtxfleet_cloud_desired", "Desired size of the group at the last listing. Labels: `role`.";
     gauge INSTANCES = "mtxfleet_cloud_instances",
-        "Instances of the group, as listed last. Labels: `role`; `state`: `launching`, `in_service`, `ending`.";
+        "Instances in the group at the last listing. Labels: `role`; `state`: `launching`, `in_service`, `ending`.";
     gauge LAUNCH = "mtxfleet_launch_seconds",
-        "Of the last launch that was watched: from its beginning until the agent spoke, the node was in service, \
-         somebody read there. Labels: `phase`: `joined`, `serving`, `first_reader`.";
+        "Time from the start of the last observed launch until the agent joined, the node was in service, \
+         and it had its first reader. Labels: `phase`: `joined`, `serving`, `first_reader`.";
 }
-/// Counted since the agent started; only an orchestrator lists its group.
+/// Cloud statistics since the agent started. Only an orchestrator lists its group, so other nodes have no group sizes.
 #[derive(Debug, Default)]
 pub struct CloudStats {
     inner: Mutex<Inner>,
@@ -31,13 +31,13 @@ pub struct CloudStats {
 #[derive(Debug, Default)]
 struct Inner {
     calls: BTreeMap<(&'static str, &'static str), u64>,
-    /// By role: how many are desired, and how many there are by state.
+    /// For each role, the desired size and the number of instances in each state.
     groups: BTreeMap<&'static str, (u32, [u32; 3])>,
     launch: [Option<Duration>; 3],
 }
 
 impl CloudStats {
-    /// A call, and what came of it.
+    /// Records a call and its outcome.
     pub fn called(&self, call: &CloudCall, answer: &Result<CloudAnswer, CloudError>) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         *inner.calls.entry((super::name(call), outcome(answer))).or_default() += 1;
@@ -48,14 +48,14 @@ impl CloudStats {
         }
     }
 
-    /// Launches that have come further.
+    /// Records the timings of the most recent launch that made progress.
     pub fn launched(&self, launches: &[LaunchTimes]) {
         let Some(last) = launches.last() else { return };
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         inner.launch = [last.joined, last.serving, last.first_reader];
     }
 
-    /// For `/metrics`.
+    /// Returns a collector for `/metrics`.
     pub fn collector(self: &Arc<Self>) -> Collector {
         let stats = Arc::clone(self);
         Box::new(move || stats.samples())

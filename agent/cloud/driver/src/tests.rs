@@ -1,4 +1,4 @@
-//! The drivers against their other sides: the local cloud as it is, and programs after `docs/ref/cloud.md`.
+//! Tests the `local` driver against the real local cloud, and the `exec` driver against shell scripts.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -49,7 +49,7 @@ impl Asker {
         }
     }
 
-    /// Waits until the group looks so.
+    /// Waits until the group satisfies the predicate.
     async fn until(&mut self, fits: impl Fn(&Group) -> bool) -> Group {
         for _ in 0..400 {
             let group = self.group().await;
@@ -66,7 +66,8 @@ fn running(group: &Group) -> usize {
     group.instances.iter().filter(|instance| instance.state == InstanceState::InService).count()
 }
 
-/// A local cloud of shells that sleep. Tests run on one thread, so that its children are this thread's.
+/// Starts a local cloud whose instances are sleeping shells. The test runtime has one thread, which matters because
+/// child processes die with their parent thread.
 async fn local_cloud(dir: &Path) -> (Asker, String, tokio::task::JoinHandle<anyhow::Result<()>>) {
     let address = mtxfleet_test_support::real_server::free_address();
     let text = format!(
@@ -113,7 +114,7 @@ place = "four"
 
 #[tokio::test]
 async fn the_local_cloud_starts_what_is_missing_and_ends_what_is_told() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (mut asker, _, task) = local_cloud(dir.path()).await;
     let group = asker.until(|group| running(group) == 1).await;
     assert_eq!((group.desired, group.min, group.max), (1, 1, 3));
@@ -124,12 +125,12 @@ async fn the_local_cloud_starts_what_is_missing_and_ends_what_is_told() {
         "distribution-2 in two"
     );
     let refused = asker.ask(CloudCall::SetDesired { desired: 9 }).await;
-    assert!(matches!(refused, Err(CloudError::Refused(why)) if why.contains("from 1 to 3")));
+    assert!(matches!(refused, Err(CloudError::Refused(why)) if why.contains("outside this group's range of 1 to 3")));
 
     let first = group.instances[0].id.clone();
     let end = CloudCall::End { instance: first.clone(), decrement: true };
     assert_eq!(asker.ask(end.clone()).await, Ok(CloudAnswer::Done));
-    assert_eq!(asker.ask(end).await, Ok(CloudAnswer::Done), "twice is once");
+    assert_eq!(asker.ask(end).await, Ok(CloudAnswer::Done), "terminating is idempotent");
     let group = asker.until(|group| group.instances.len() == 2).await;
     assert_eq!(group.desired, 2);
     assert!(!dir.path().join("distribution-1").exists());
@@ -139,17 +140,17 @@ async fn the_local_cloud_starts_what_is_missing_and_ends_what_is_told() {
     let second = group.instances[0].id.clone();
     assert!(asker.ask(CloudCall::End { instance: second.clone(), decrement: false }).await.is_ok());
     let group = asker.until(|group| running(group) == 2 && group.instance(&second).is_none()).await;
-    assert_eq!(group.desired, 2, "another took its place");
+    assert_eq!(group.desired, 2, "a replacement was launched");
     let (third, fourth) = (group.instances[0].id.clone(), group.instances[1].id.clone());
     assert!(asker.ask(CloudCall::End { instance: third, decrement: true }).await.is_ok());
     let last = asker.ask(CloudCall::End { instance: fourth, decrement: true }).await;
-    assert!(matches!(last, Err(CloudError::Refused(why)) if why.contains("the least")));
+    assert!(matches!(last, Err(CloudError::Refused(why)) if why.contains("minimum size")));
     task.abort();
 }
 
 #[tokio::test]
 async fn the_local_cloud_starts_again_what_has_ended_and_kills_what_does_not_end() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let text = format!(
         r#"
 listen = "127.0.0.1:0"
@@ -162,7 +163,7 @@ stop_within = "100ms"
 program = [
     {{ name = "again", command = ["echo", "ran"] }},
     {{ name = "once", command = ["echo", "ran"], restart = false }},
-    {{ name = "deaf", command = ["sh", "-c", "trap '' TERM; echo $$; sleep 100"] }},
+    {{ name = "stubborn", command = ["sh", "-c", "trap '' TERM; echo $$; sleep 100"] }},
 ]
 slot = [{{}}]
 "#,
@@ -170,18 +171,18 @@ slot = [{{}}]
     );
     let log =
         |name| std::fs::read_to_string(dir.path().join(format!("logs/ingestion-1-{name}.log"))).unwrap_or_default();
-    let is_due = async || log("again").lines().count() >= 3 && !log("deaf").is_empty();
+    let is_due = async || log("again").lines().count() >= 3 && !log("stubborn").is_empty();
     let stop = mtxfleet_test_support::real_server::wait_for("the third start", is_due);
     let settings = LocalCloudSettings::parse(&text, Path::new("cloud.toml")).expect("valid");
     local_cloud::run(settings, stop).await.expect("it runs");
     assert_eq!(log("once"), "ran\n");
-    assert!(!Path::new("/proc").join(log("deaf").trim()).exists());
+    assert!(!Path::new("/proc").join(log("stubborn").trim()).exists());
     assert!(!dir.path().join("ingestion-1").exists());
 }
 
 #[tokio::test]
 async fn a_local_cloud_that_misbehaves_is_seen_to() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (mut asker, url, task) = local_cloud(dir.path()).await;
     asker.until(|group| running(group) == 1).await;
     let client = reqwest::Client::new();
@@ -202,7 +203,7 @@ async fn a_local_cloud_that_misbehaves_is_seen_to() {
     tell(Faults { answer_after_ms: 10_000, ..Faults::default() }).await;
     assert_eq!(asker.ask(CloudCall::SetDesired { desired: 2 }).await, Err(CloudError::TimedOut));
     tell(Faults::default()).await;
-    assert_eq!(asker.group().await.desired, 2, "it was carried out all the same");
+    assert_eq!(asker.group().await.desired, 2, "the call took effect despite the timeout");
     task.abort();
 }
 
@@ -214,7 +215,7 @@ async fn a_call_that_could_outlast_its_lease_is_not_made() {
     assert_eq!(asker.answer().await, Err(CloudError::TooLate));
 }
 
-/// All three commands are this script.
+/// Returns an `exec` driver whose three commands all run this script.
 fn exec(folder: &Path, script: &str) -> CloudDriver {
     let path: PathBuf = folder.join("cloud.sh");
     if folder.exists() {
@@ -230,7 +231,7 @@ const LISTED: &str = r#"echo '{"complete": true, "desired": 2, "min": 1, "max": 
 
 #[tokio::test]
 async fn a_program_is_told_in_json_and_its_listing_is_read() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let mut asker = Asker::new(&exec(folder.path(), LISTED));
     let asked = || std::fs::read_to_string(folder.path().join("asked")).expect("asked");
     let group = asker.group().await;
@@ -245,7 +246,7 @@ async fn a_program_is_told_in_json_and_its_listing_is_read() {
 
 #[tokio::test(start_paused = true)]
 async fn a_command_may_take_minutes_while_the_lease_lasts_that_allows_it() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let mut asker = Asker::new(&exec(folder.path(), "sleep 1000"));
     let until = Some(Mono(Duration::from_secs(1_000)));
     asker.cloud.ask(CloudAsk { not_after: until, ..asking(CloudCall::SetDesired { desired: 3 }) });
@@ -254,13 +255,13 @@ async fn a_command_may_take_minutes_while_the_lease_lasts_that_allows_it() {
     }
     asker.cloud.set_acts(true);
     asker.cloud.set_acts(false);
-    let why = "it was killed: the orchestrator that asked for it has lost its lease";
+    let why = "the command was killed: the orchestrator that started it lost its lease";
     assert_eq!(asker.answer().await, Err(CloudError::Failed(why.to_owned())));
 }
 
 #[tokio::test]
 async fn what_a_program_does_wrong_is_an_error_with_its_reason() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let half = LISTED.replace("\"complete\": true, ", "");
     let twice = LISTED.replace("i-2", "i-1");
     let other = LISTED.replace("{\"complete\"", "{\"role\": \"ingestion\", \"complete\"");
@@ -270,19 +271,19 @@ async fn what_a_program_does_wrong_is_an_error_with_its_reason() {
         (text("echo slow down >&2; exit 75"), CloudError::Throttled("slow down".into())),
         (text("echo a >&2; echo at its least >&2; exit 77"), CloudError::Refused("at its least".into())),
         (text("echo broken >&2; exit 1"), CloudError::Failed("broken (exit code 1)".into())),
-        (half, CloudError::Incomplete("2 instance(s), and it does not say that these are all".into())),
-        (twice, CloudError::Incomplete("i-1 is in it twice".into())),
-        (other, CloudError::Failed("it lists the group for ingestion".into())),
-        (text("sleep 30 & sleep 30"), CloudError::Failed("it was killed: it took longer than 1s".into())),
+        (half, CloudError::Incomplete("the listing is not marked as complete (instances listed: 2)".into())),
+        (twice, CloudError::Incomplete("i-1 is listed twice".into())),
+        (other, CloudError::Failed("the listing is for the ingestion group".into())),
+        (text("sleep 30 & sleep 30"), CloudError::Failed("the command was killed: it took longer than 1s".into())),
     ] {
         let mut asker = Asker::new(&exec(folder.path(), &script));
         asker.cloud.command_within = Duration::from_secs(if script.starts_with("sleep") { 1 } else { 60 });
         assert_eq!(asker.ask(CloudCall::Describe).await, Err(wanted), "{script}");
     }
     for (script, part) in [
-        (text("echo '{}'"), "another JSON than docs/ref/cloud.md says"),
-        (text("echo hello"), "answers no JSON"),
-        (long, "answers more than 1 MiB"),
+        (text("echo '{}'"), "does not match the format in docs/ref/cloud.md"),
+        (text("echo hello"), "printed invalid JSON"),
+        (long, "printed more than 1 MiB"),
         (text("kill -9 $$"), "was killed"),
     ] {
         let mut asker = Asker::new(&exec(folder.path(), &script));
@@ -295,10 +296,11 @@ async fn what_a_program_does_wrong_is_an_error_with_its_reason() {
     assert!(asker.ask(CloudCall::Describe).await.is_err());
 }
 
-/// The last second of 32 bits, which is far away.
+/// A deadline far in the future: the largest 32-bit Unix time.
 const GONE: (u64, &str) = (2_147_483_647, "Tue, 19 Jan 2038 03:14:07 GMT");
 
-/// Azure's metadata service on the machine `node_3`, with one event that ends it. What it is told is kept in `told`.
+/// Starts a mock of Azure's metadata service for the machine `node_3`, with one event that preempts it. Request bodies
+/// are appended to `received`.
 async fn azure(resources: &str, told: Arc<std::sync::Mutex<String>>) -> String {
     let event = |id, kind, resources: &str| {
         format!(
@@ -329,7 +331,7 @@ async fn the_script_for_azure_drains_in_the_time_that_is_left_and_lets_the_machi
         (alone, r#"{"refused": "already_offline"}"#, true),
         (r#"["node_3", "node_4"]"#, r#"{"outcome": "completed"}"#, false),
     ] {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let (program, ordered) = (folder.path().join("mtxfleet"), folder.path().join("ordered"));
         let stand_in = format!("#!/bin/sh\necho \"$@\" >{}\necho '{said}'\n", ordered.display());
         std::fs::write(&program, stand_in).expect("written");

@@ -1,4 +1,4 @@
-//! How the local cloud misbehaves when it is told to, for tests and for trying a fleet out.
+//! Fault injection for the local cloud, for tests and for trying out a fleet's behaviour.
 
 use std::time::Duration;
 
@@ -7,32 +7,32 @@ use serde::{Deserialize, Serialize};
 
 use super::CallError;
 
-/// Set as a whole by `PUT /v1/faults`; what is not given is off.
+/// The injected faults. `PUT /v1/faults` replaces all of them, and omitted fields are off.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Faults {
-    /// So many calls fail (500).
+    /// The number of upcoming calls that fail with status 500.
     pub fail: u32,
-    /// And then so many are answered 429.
+    /// The number of calls after those that are throttled with status 429.
     pub throttle: u32,
-    /// The number of desired instances cannot be set (500).
+    /// Setting the desired size fails with status 500.
     pub fail_desired: bool,
-    /// Listings miss half of the instances, and say so.
+    /// Listings omit half of the instances and are marked as incomplete.
     pub half_list: bool,
-    /// Nothing is launched, whatever is desired.
+    /// No instance is launched, regardless of the desired size.
     pub launch_nothing: bool,
-    /// Whatever is launched is launched twice.
+    /// Twice as many instances as needed are launched.
     pub launch_twice: bool,
-    /// No instance is ended, for this reason.
+    /// Termination requests are refused with this reason.
     pub refuse_end: Option<String>,
-    /// `refuse_end` holds for this one alone.
+    /// Limits `refuse_end` to this instance.
     pub refuse_end_of: Option<InstanceId>,
-    /// Calls are carried out, and answered so much later.
+    /// Calls take effect immediately, but the response is delayed by this many milliseconds.
     pub answer_after_ms: u64,
 }
 
 impl Faults {
-    /// One call: fails while there are failures left.
+    /// Consumes one injected failure or throttling response, if any are left.
     pub(super) fn strike(&mut self) -> Result<(), CallError> {
         if self.fail > 0 {
             self.fail -= 1;
@@ -45,7 +45,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Why this instance is not ended.
+    /// Returns the reason for refusing to terminate this instance, if there is one.
     pub(super) fn keeps(&self, instance: &InstanceId) -> Option<&String> {
         let meant = self.refuse_end_of.as_ref().is_none_or(|kept| kept == instance);
         self.refuse_end.as_ref().filter(|_| meant)

@@ -1,4 +1,5 @@
-//! One group: what is there, what is to be, and what is to be done about it. It touches no process and no clock.
+//! The state machine of one autoscaling group. It compares actual with desired instances and decides what to launch,
+//! without using processes or a clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use mtxfleet_wire::{InstanceId, Mono, NodeId};
 
 use super::{CallError, Faults, GroupSettings};
 
-/// After a launch that failed the next one waits, the longer the more failed in a row.
+/// The initial delay after a failed launch. It doubles with each consecutive failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -31,11 +32,11 @@ struct Machine {
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Stage {
-    /// The launch delay runs.
+    /// The instance is waiting for the launch delay to pass.
     Waiting {
         until: Mono,
     },
-    /// Its programs are being started.
+    /// The instance's programs are being started.
     Starting,
     Running,
     Ending,
@@ -55,7 +56,8 @@ impl Stage {
 pub(super) struct Group {
     pub(super) settings: Arc<GroupSettings>,
     desired: u32,
-    /// When each was last let go; `None`: it is taken. The one free for the longest is taken next.
+    /// The time at which each slot was released, or `None` if it is in use. The slot that has been free the longest is
+    /// used next.
     slots: Vec<Option<Mono>>,
     machines: BTreeMap<InstanceId, Machine>,
     launched: u64,
@@ -78,7 +80,7 @@ impl Group {
         }
     }
 
-    /// Launches what is missing, and starts what has waited.
+    /// Launches missing instances, and returns those whose launch delay has passed.
     pub(super) fn pass_time(&mut self, now: Mono, faults: &Faults) -> Vec<Launch> {
         let mut due = Vec::new();
         for machine in self.machines.values_mut() {
@@ -106,7 +108,7 @@ impl Group {
         let free = self.slots.iter().enumerate().filter_map(|(at, since)| Some((since.as_ref()?.0, at))).min();
         let Some((_, slot)) = free else {
             if !std::mem::replace(&mut self.full_said, true) {
-                tracing::warn!(role = %self.settings.role, "no slot is free; instances are launched as they come free");
+                tracing::warn!(role = %self.settings.role, "no slot is free; further instances are launched when slots are released");
             }
             return false;
         };
@@ -115,7 +117,7 @@ impl Group {
         let number = self.launched.to_string();
         let instance = InstanceId::new(format!("i-{}-{number}", self.settings.role));
         let node = NodeId::new(self.settings.node.replace("{n}", &number));
-        // Both were tried with a number when the settings were read.
+        // Both names were validated with a sample number when the settings were read.
         let (Ok(instance), Ok(node)) = (instance, node) else { return false };
         self.slots[slot] = None;
         let launch = Launch { instance: instance.clone(), node, slot };
@@ -133,7 +135,7 @@ impl Group {
         }
     }
 
-    /// `why`: it went by itself.
+    /// Removes an instance. `why` is the reason if it failed rather than being terminated.
     pub(super) fn gone(&mut self, now: Mono, instance: &InstanceId, why: Option<&str>) {
         let Some(machine) = self.machines.remove(instance) else { return };
         self.slots[machine.launch.slot] = Some(now);
@@ -144,24 +146,24 @@ impl Group {
         }
     }
 
-    /// Fewer than there are ends nobody: all are protected from scale-in.
+    /// Sets the desired size. Lowering it terminates nothing, because all instances are protected from scale-in.
     pub(super) fn set_desired(&mut self, desired: u32) -> Result<(), CallError> {
         let GroupSettings { min, max, .. } = *self.settings;
         if !(min..=max).contains(&desired) {
-            return Err(CallError::Refused(format!("{desired} is not from {min} to {max}, the range of this group")));
+            return Err(CallError::Refused(format!("{desired} is outside this group's range of {min} to {max}")));
         }
         self.desired = desired;
         Ok(())
     }
 
-    /// Ends an instance. True: it has processes that are to be stopped now.
+    /// Terminates an instance. Returns true if it has processes that must be stopped.
     pub(super) fn end(&mut self, instance: &InstanceId, decrement: bool) -> Result<bool, CallError> {
-        // On its way out, gone, or never there: what was wanted holds.
+        // An instance that is already terminating or does not exist needs no action.
         let machine = self.machines.get_mut(instance).filter(|machine| machine.stage != Stage::Ending);
         let Some(machine) = machine else { return Ok(false) };
         if decrement {
             if self.desired <= self.settings.min {
-                let why = format!("{} are desired, and {} is the least of this group", self.desired, self.settings.min);
+                let why = format!("cannot lower the desired size of {}, because the group's minimum size is {}", self.desired, self.settings.min);
                 return Err(CallError::Refused(why));
             }
             self.desired -= 1;
@@ -169,7 +171,7 @@ impl Group {
         let has_processes = !matches!(machine.stage, Stage::Waiting { .. });
         machine.stage = Stage::Ending;
         if !has_processes {
-            // Its slot was not used, and is the first to be taken.
+            // The slot was never used, so make it the first to be reused.
             self.gone(Mono::default(), instance, None);
         }
         Ok(has_processes)
@@ -214,7 +216,7 @@ mod tests {
         due.iter().map(|launch| (launch.instance.as_str(), launch.slot)).collect()
     }
 
-    /// Passes time until `until`, and lets every start succeed.
+    /// Advances time to `until`, letting every launch succeed.
     fn settle(group: &mut Group, until: u64, faults: &Faults) {
         for second in 0..=until {
             for launch in group.pass_time(at(second), faults) {
@@ -259,22 +261,22 @@ mod tests {
         group.set_desired(3).expect("in range");
         let first = InstanceId::new("i-distribution-1").expect("valid");
         assert_eq!(group.end(&first, true), Ok(true));
-        assert_eq!(group.end(&first, true), Ok(false), "twice is once");
+        assert_eq!(group.end(&first, true), Ok(false), "terminating is idempotent");
         assert_eq!(group.listing(at(20)).desired, 2);
         group.gone(at(21), &first, None);
         assert_eq!(group.end(&first, true), Ok(false), "also when it is gone");
         settle(&mut group, 40, &Faults::default());
-        assert_eq!(states(&group).len(), 2, "and none took its place");
+        assert_eq!(states(&group).len(), 2, "no replacement was launched");
         let second = InstanceId::new("i-distribution-2").expect("valid");
         assert_eq!(group.end(&second, false), Ok(true));
         group.gone(at(41), &second, None);
         settle(&mut group, 60, &Faults::default());
-        assert_eq!(states(&group).len(), 2, "one took its place");
+        assert_eq!(states(&group).len(), 2, "a replacement was launched");
         let third = InstanceId::new("i-distribution-3").expect("valid");
         assert!(group.end(&third, true).is_ok());
         group.gone(at(61), &third, None);
         let last = group.listing(at(62)).instances[0].id.clone();
-        assert!(matches!(group.end(&last, true), Err(CallError::Refused(why)) if why.contains("the least")));
+        assert!(matches!(group.end(&last, true), Err(CallError::Refused(why)) if why.contains("minimum size")));
     }
 
     #[test]
@@ -285,14 +287,14 @@ mod tests {
         let first = InstanceId::new("i-distribution-1").expect("valid");
         assert!(group.end(&first, false).is_ok());
         settle(&mut group, 20, &Faults::default());
-        assert_eq!(states(&group).len(), 3, "every slot is taken, also that of the one that ends");
+        assert_eq!(states(&group).len(), 3, "a terminating instance still occupies its slot");
         group.gone(at(20), &first, None);
         group.pass_time(at(20), &Faults::default());
         assert_eq!(starts(&group.pass_time(at(25), &Faults::default())), [("i-distribution-4", 0)]);
         let fourth = InstanceId::new("i-distribution-4").expect("valid");
         group.gone(at(25), &fourth, Some("no such program"));
         group.pass_time(at(25), &Faults::default());
-        assert_eq!(states(&group).len(), 2, "not at once");
+        assert_eq!(states(&group).len(), 2, "the retry is delayed");
         group.pass_time(at(26), &Faults::default());
         assert_eq!(starts(&group.pass_time(at(31), &Faults::default())), [("i-distribution-5", 0)]);
     }

@@ -1,4 +1,5 @@
-//! One instance: its folder, the files in it, and its programs, which are started again when they end.
+//! Runs one instance of the local cloud. It creates the instance's directory and files, starts its programs, and
+//! restarts them when they exit.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,33 +19,33 @@ use tokio::time::Instant;
 use super::group::Launch;
 use super::settings::{GroupSettings, LocalCloudSettings, Program, Step, fill};
 
-/// What prepares an instance has this long for each command.
+/// The timeout of each `prepare` command.
 const PREPARED_WITHIN: Duration = Duration::from_secs(30);
-/// A program that ended is started again after this, doubled while it ends as soon as it was started.
+/// The initial delay before a program is restarted. It doubles while the program keeps exiting quickly.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);
-/// One that ran for so long did start.
+/// A program that ran for this long started successfully, which resets the restart delay.
 const RAN: Duration = Duration::from_secs(10);
 
-/// What the instance's task says.
+/// A status update from an instance's task.
 #[derive(Debug)]
 pub(super) enum Report {
     Runs(InstanceId),
-    /// With all of its processes; `why` unless it was stopped.
+    /// All of the instance's processes have exited. `why` is set if it failed rather than being stopped.
     Gone {
         instance: InstanceId,
         why: Option<String>,
     },
 }
 
-/// All that an instance is made of.
+/// Everything that is needed to run one instance.
 #[derive(Debug)]
 pub(super) struct Plan {
     group: Arc<GroupSettings>,
     launch: Launch,
     dir: PathBuf,
     logs: PathBuf,
-    /// What stands for each `{name}` in the group's files and commands.
+    /// The value of each `{name}` placeholder in the group's files and commands.
     placeholders: BTreeMap<String, String>,
 }
 
@@ -60,7 +61,7 @@ impl Plan {
     }
 
     fn command(&self, words: &[String]) -> anyhow::Result<Command> {
-        let Some((program, args)) = words.split_first() else { bail!("an empty command") };
+        let Some((program, args)) = words.split_first() else { bail!("the command is empty") };
         let mut command = Command::new(program);
         command.args(args).current_dir(&self.dir).env(INSTANCE, self.launch.instance.as_str());
         command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
@@ -81,23 +82,23 @@ impl Plan {
     }
 
     async fn prepare(&self) -> anyhow::Result<()> {
-        // What a former run left there is another instance's.
+        // Remove files that an instance of an earlier run left behind.
         _ = std::fs::remove_dir_all(&self.dir);
-        std::fs::create_dir_all(&self.dir).with_context(|| format!("cannot make {}", self.dir.display()))?;
+        std::fs::create_dir_all(&self.dir).with_context(|| format!("cannot create {}", self.dir.display()))?;
         for file in &self.group.files {
             write(&self.dir.join(&file.name), fill(&file.text, &self.placeholders).as_bytes())?;
         }
         for Step { command, output } in &self.group.prepare {
             let words = self.filled(command);
             let shown = words.join(" ");
-            // Not `output()`, which takes stderr away from the log.
+            // Avoid `output()`, which would capture stderr instead of sending it to the log.
             let started = self.command(&words)?.stdout(Stdio::piped()).stderr(self.log("prepare")?).spawn();
             let started = started.with_context(|| format!("cannot run {shown}"))?;
             let ran = tokio::time::timeout(PREPARED_WITHIN, started.wait_with_output()).await;
-            let done = ran.with_context(|| format!("{shown}: still runs after {PREPARED_WITHIN:?}"))?;
+            let done = ran.with_context(|| format!("{shown}: timed out after {PREPARED_WITHIN:?}"))?;
             let done = done.with_context(|| format!("cannot run {shown}"))?;
             if !done.status.success() {
-                bail!("{shown}: {}; {}-prepare.log says why", done.status, self.launch.node);
+                bail!("{shown}: {}; see {}-prepare.log", done.status, self.launch.node);
             }
             if let Some(name) = output {
                 write(&self.dir.join(name), &done.stdout)?;
@@ -106,13 +107,13 @@ impl Plan {
         Ok(())
     }
 
-    /// Starts the program again whenever it has ended; returns when it is not to be.
+    /// Restarts the program whenever it exits. Returns on the first exit if `restart` is off.
     async fn tend(&self, program: &Program, child: &mut Child) {
         let (instance, mut pause) = (&self.launch.instance, FIRST_PAUSE);
         loop {
             let since = Instant::now();
             let status = child.wait().await.map_or_else(|error| error.to_string(), |status| status.to_string());
-            tracing::warn!(%instance, program = program.name, %status, "a program ended");
+            tracing::warn!(%instance, program = program.name, %status, "a program exited");
             if !program.restart {
                 return;
             }
@@ -135,7 +136,7 @@ fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     std::fs::write(path, bytes).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// From folder to last process, until `stop` says so. Programs that end meanwhile are started again.
+/// Runs the instance until `stop` is set, then stops its processes and removes its directory.
 pub(super) async fn run(plan: Plan, mut stop: watch::Receiver<bool>, reports: mpsc::Sender<Report>) {
     let (instance, programs) = (&plan.launch.instance, &plan.group.programs);
     let mut children = Vec::new();
@@ -149,9 +150,9 @@ pub(super) async fn run(plan: Plan, mut stop: watch::Receiver<bool>, reports: mp
         anyhow::Ok(())
     };
     let why = tokio::select! {
-        // Not on `Ok`: an instance whose programs have all ended stays until it is stopped.
+        // Match only errors, because an instance whose programs have all exited stays until it is stopped.
         Err(error) = lives => Some(format!("{error:#}")),
-        // An error: the cloud itself is gone.
+        // An error means that the local cloud has shut down.
         _ = stop.wait_for(|stop| *stop) => None,
     };
     join_all(children.into_iter().map(|child| end(child, plan.group.stop_within))).await;
@@ -159,25 +160,25 @@ pub(super) async fn run(plan: Plan, mut stop: watch::Receiver<bool>, reports: mp
     _ = reports.send(Report::Gone { instance: instance.clone(), why }).await;
 }
 
-/// SIGTERM, a bounded wait, SIGKILL if it is still there.
+/// Sends SIGTERM, waits up to `timeout`, and then sends SIGKILL.
 async fn end(mut child: Child, within: Duration) {
     signal(&child, Signal::TERM);
-    // A stopped process does not see SIGTERM before it goes on.
+    // A stopped process only handles SIGTERM after it is resumed.
     signal(&child, Signal::CONT);
     _ = tokio::time::timeout(within, child.wait()).await;
     signal(&child, Signal::KILL);
     _ = child.wait().await;
 }
 
-/// To its process group: a program may have children of its own. Not to one that was waited for.
+/// Signals the child's process group, to include its own children. Does nothing if the child has been reaped.
 fn signal(child: &Child, signal: Signal) {
     if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
         _ = rustix::process::kill_process_group(pid, signal);
     }
 }
 
-/// However this process ends, what it started ends with it. "Parent" is the *thread* that forks: the main one, since the
-/// program's runtime has no other.
+/// Makes the kernel kill the child when this process exits for any reason. The signal is tied to the forking *thread*,
+/// which is the main thread because the runtime is single-threaded.
 fn die_with_this_process(command: &mut Command) {
     let parent = rustix::process::getpid();
     #[allow(unsafe_code, reason = "prctl must be called in the child, between fork and exec")]

@@ -1,15 +1,15 @@
-//! `mtxfleet local-cloud`: an autoscaling group for each role, of processes on this machine.
+//! `mtxfleet local-cloud` emulates one autoscaling group per role, with processes on this machine as instances.
 //!
 //! ```text
-//!  agents, curl --HTTP--> server --> Cloud (one task) --> Group: what is there, and what is to be
+//!  agents, curl --HTTP--> server --> Cloud (one task) --> Group: actual and desired instances
 //!                                      |  ^
-//!                          start, stop v  | it runs, it is gone
-//!                                    one task for each instance: its folder and its programs
+//!                          start, stop v  | running, exited
+//!                                    one task per instance: its directory and its programs
 //! ```
-//! A process apart, so that it outlives a killed orchestrator as a cloud does. It behaves as an autoscaling group: told a
-//! number, it starts what is missing, after the launch delay; every instance is protected from its scale-in from birth;
-//! one that is ended with decrement lowers the number, and is refused at the least. It can be told to misbehave.
-//! `docs/guide/local-cloud.md` shows it at work.
+//! It runs as a separate process, so that it outlives a killed orchestrator as a real cloud would. A group launches
+//! missing instances after a launch delay. Every instance is protected from scale-in, so lowering the desired size
+//! terminates nothing. Terminating an instance with a decrement lowers the desired size, and is refused at the minimum.
+//! Faults can be injected for testing. See `docs/guide/local-cloud.md` for a walkthrough.
 
 mod faults;
 mod group;
@@ -35,10 +35,10 @@ pub use settings::{GroupSettings, LocalCloudSettings, SettingsError};
 
 use mtxfleet_sys::clock::Clock;
 
-/// What waits is looked at this often: launches that are due.
+/// How often to check for launches that are due.
 const TICK: Duration = Duration::from_millis(50);
 
-/// All instances together have this long to end when the cloud does, beside what each is given.
+/// Extra time for all instances to stop at shutdown, in addition to their own `stop_within`.
 const STOP_SLACK: Duration = Duration::from_secs(2);
 
 /// Why a call was not carried out.
@@ -48,11 +48,11 @@ pub enum CallError {
     Refused(String),
     Throttled,
     Failed,
-    /// The cloud itself ends.
+    /// The local cloud is shutting down.
     Ending,
 }
 
-/// What a caller wants of the one task.
+/// A call from the HTTP server to the task that owns the groups.
 #[derive(Debug)]
 struct Request {
     role: Role,
@@ -60,19 +60,19 @@ struct Request {
     answer: oneshot::Sender<Result<Option<Listing>, CallError>>,
 }
 
-/// Runs until `stop` resolves; then ends every instance and waits for them.
+/// Runs until `stop` completes, then stops every instance and waits for them.
 ///
 /// # Errors
-/// When the address is taken, or the folder cannot be made.
+/// Fails if the address is in use or the log directory cannot be created.
 pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
     let clock = Clock::start();
     let logs = settings.logs();
-    std::fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;
+    std::fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
     let (requests_in, mut requests) = mpsc::channel(64);
     let (reports_in, mut reports) = mpsc::channel(64);
     let faults = watch::Sender::new(Faults::default());
     let address = server::start(settings.listen, requests_in, faults.clone()).await?;
-    tracing::info!("the local cloud is at http://{address}");
+    tracing::info!("the local cloud is listening on http://{address}");
 
     let longest = settings.groups.iter().map(|group| group.stop_within).max().unwrap_or_default();
     let mut cloud = Cloud {
@@ -88,14 +88,14 @@ pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -
     loop {
         tokio::select! {
             () = &mut stop => break,
-            // Who asked may have gone.
+            // The client may have disconnected.
             Some(Request { role, call, answer }) = requests.recv() => drop(answer.send(cloud.call(role, call))),
             Some(report) = reports.recv() => cloud.hear(report),
             _ = tick.tick() => {}
         }
         cloud.pass_time();
     }
-    tracing::info!("ending {} instance(s)", cloud.stops.len());
+    tracing::info!(instances = cloud.stops.len(), "stopping all instances");
     for stop in cloud.stops.values() {
         stop.send_replace(true);
     }
@@ -105,7 +105,7 @@ pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -
             cloud.hear(report);
         }
     };
-    // Whoever is left is killed with this process.
+    // Any remaining processes are killed when this process exits.
     _ = tokio::time::timeout(longest + STOP_SLACK, ended).await;
     Ok(())
 }
@@ -115,7 +115,7 @@ struct Cloud {
     clock: Clock,
     groups: BTreeMap<Role, Group>,
     faults: watch::Receiver<Faults>,
-    /// Of each instance that has a task.
+    /// The stop signal of each instance that has a task.
     stops: BTreeMap<InstanceId, watch::Sender<bool>>,
     reports: mpsc::Sender<Report>,
 }
@@ -139,8 +139,8 @@ impl Cloud {
             Report::Runs(instance) => self.groups.values_mut().for_each(|group| group.runs(&instance)),
             Report::Gone { instance, why } => {
                 match &why {
-                    Some(why) => tracing::warn!(%instance, %why, "gone"),
-                    None => tracing::info!(%instance, "gone"),
+                    Some(why) => tracing::warn!(%instance, %why, "instance failed"),
+                    None => tracing::info!(%instance, "instance terminated"),
                 }
                 self.stops.remove(&instance);
                 self.groups.values_mut().for_each(|group| group.gone(now, &instance, why.as_deref()));
@@ -152,13 +152,13 @@ impl Cloud {
         let (now, faults) = (self.clock.mono(), self.faults.borrow());
         let known: Vec<&str> = self.groups.keys().map(|role| role.as_str()).collect();
         let unknown =
-            CallError::Unknown(format!("there is no group for {role}; there is one for {}", known.join(", ")));
+            CallError::Unknown(format!("there is no group for {role}; configured groups: {}", known.join(", ")));
         let group = self.groups.get_mut(&role).ok_or(unknown)?;
         match call {
             CloudCall::Describe => return Ok(Some(group.listing(now))),
             CloudCall::SetDesired { .. } if faults.fail_desired => return Err(CallError::Failed),
             CloudCall::SetDesired { desired } => {
-                tracing::info!(%role, desired, "told how many");
+                tracing::info!(%role, desired, "setting the desired size");
                 group.set_desired(desired)?;
             }
             CloudCall::End { instance, decrement } => {
@@ -168,7 +168,7 @@ impl Cloud {
                 if group.end(&instance, decrement)?
                     && let Some(stop) = self.stops.get(&instance)
                 {
-                    tracing::info!(%instance, "ending");
+                    tracing::info!(%instance, "terminating");
                     stop.send_replace(true);
                 }
             }

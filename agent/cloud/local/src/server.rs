@@ -1,4 +1,4 @@
-//! The local cloud's HTTP: what agents ask of it, and what a shell can.
+//! The HTTP API of the local cloud. Agents call it through the `local` driver, and it also works with curl.
 
 use std::net::SocketAddr;
 
@@ -23,7 +23,7 @@ struct Api {
     faults: watch::Sender<Faults>,
 }
 
-/// Serves in a task of its own, until the process ends.
+/// Serves the API in a background task until the process exits.
 pub(super) async fn start(
     listen: SocketAddr,
     requests: mpsc::Sender<Request>,
@@ -73,7 +73,7 @@ async fn show_faults(api: State<Api>) -> Json<Faults> {
 }
 
 async fn set_faults(api: State<Api>, Json(faults): Json<Faults>) -> Json<Faults> {
-    tracing::warn!(?faults, "misbehaving as told");
+    tracing::warn!(?faults, "injecting faults");
     api.faults.send_replace(faults.clone());
     Json(faults)
 }
@@ -84,7 +84,7 @@ impl Api {
         self.faults.send_modify(|faults| struck = faults.strike());
         struck?;
         let (answer, answered) = oneshot::channel();
-        // Where nobody takes it, nobody answers.
+        // If sending fails, the reply channel is dropped and the next line reports the shutdown.
         _ = self.requests.send(Request { role, call, answer }).await;
         answered.await.unwrap_or(Err(CallError::Ending))
     }
@@ -104,9 +104,9 @@ impl Api {
             }
             Err(CallError::Unknown(why)) => error(StatusCode::NOT_FOUND, &why),
             Err(CallError::Refused(why)) => error(StatusCode::CONFLICT, &why),
-            Err(CallError::Throttled) => error(StatusCode::TOO_MANY_REQUESTS, "too many calls, as told"),
-            Err(CallError::Failed) => error(StatusCode::INTERNAL_SERVER_ERROR, "failed, as told"),
-            Err(CallError::Ending) => error(StatusCode::SERVICE_UNAVAILABLE, "the local cloud is ending"),
+            Err(CallError::Throttled) => error(StatusCode::TOO_MANY_REQUESTS, "too many calls (injected fault)"),
+            Err(CallError::Failed) => error(StatusCode::INTERNAL_SERVER_ERROR, "the call failed (injected fault)"),
+            Err(CallError::Ending) => error(StatusCode::SERVICE_UNAVAILABLE, "the local cloud is shutting down"),
         }
     }
 }

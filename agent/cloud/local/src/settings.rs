@@ -1,4 +1,4 @@
-//! The local cloud's TOML file, and the placeholders in its texts.
+//! Reads the local cloud's TOML file, and expands the `{name}` placeholders in its files and commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use mtxfleet_config_reader::units;
 use mtxfleet_wire::{InstanceId, NodeId, Role, text_of};
 use serde::{Deserialize, Deserializer};
 
-/// Everything that is wrong with the file.
+/// All errors in the file, one per line.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.join("\n"))]
 pub struct SettingsError(Vec<String>);
@@ -17,9 +17,9 @@ pub struct SettingsError(Vec<String>);
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LocalCloudSettings {
-    /// Loopback: whoever reaches it can start and end processes.
+    /// The API address. It must be on loopback, because anyone who reaches it can start and stop processes.
     pub listen: SocketAddr,
-    /// A folder for each instance, and `logs`.
+    /// The directory that holds `logs` and one subdirectory per instance.
     pub dir: PathBuf,
     #[serde(rename = "group")]
     pub groups: Vec<GroupSettings>,
@@ -31,16 +31,16 @@ pub struct GroupSettings {
     pub role: Role,
     pub min: u32,
     pub max: u32,
-    /// At the start (`min`).
+    /// The initial desired size. The default is `min`.
     #[serde(default = "unset")]
     pub desired: u32,
-    /// From launch to the start of the programs (0 s).
+    /// The delay between a launch and the start of the programs. The default is 0 s.
     #[serde(default, deserialize_with = "duration")]
     pub launch_delay: Duration,
-    /// After SIGTERM the programs have this long to end (5 s).
+    /// How long programs have to exit after SIGTERM. The default is 5 s.
     #[serde(default = "five_seconds", deserialize_with = "duration")]
     pub stop_within: Duration,
-    /// Id of each instance's node; `{n}` counts (`ROLE-{n}`).
+    /// The node name of each instance, where `{n}` is a counter. The default is `ROLE-{n}`.
     #[serde(default)]
     pub node: String,
     #[serde(rename = "file", default)]
@@ -49,45 +49,46 @@ pub struct GroupSettings {
     pub prepare: Vec<Step>,
     #[serde(rename = "program")]
     pub programs: Vec<Program>,
-    /// Where an instance can live: each is one's alone while it lives. Its texts are placeholders.
+    /// The slots that instances occupy, one instance per slot. A slot's values, such as addresses, are available as
+    /// placeholders.
     #[serde(rename = "slot")]
     pub slots: Vec<BTreeMap<String, String>>,
 }
 
-/// Written into the instance's folder before anything is run.
+/// A file that is written to the instance's directory before any command runs.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct File {
     pub name: String,
-    /// A file, sought from the folder of the settings; or `text`.
+    /// A template file to use instead of `text`, relative to the settings file.
     pub template: Option<PathBuf>,
     #[serde(default)]
     pub text: String,
 }
 
-/// Run to its end before the programs are started.
+/// A command that runs to completion before the programs start.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Step {
     pub command: Vec<String>,
-    /// File in the instance's folder that takes what it prints.
+    /// A file in the instance's directory that receives the command's standard output.
     pub output: Option<String>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Program {
-    /// Its output is appended to `logs/NODE-NAME.log`.
+    /// The program's name. Its output is appended to `logs/NODE-NAME.log`.
     pub name: String,
     pub command: Vec<String>,
-    /// Started again when it ends, as a service manager does (true).
+    /// Whether to restart the program when it exits, as a service manager would. The default is true.
     #[serde(default = "yes")]
     pub restart: bool,
 }
 
 impl LocalCloudSettings {
     /// # Errors
-    /// All that is wrong with the file.
+    /// Fails with every error in the file.
     pub fn load(path: &Path) -> Result<Self, SettingsError> {
         let text = std::fs::read(path)
             .and_then(text_of)
@@ -95,10 +96,10 @@ impl LocalCloudSettings {
         Self::parse(&text, path)
     }
 
-    /// `file` is for the errors, and templates are sought from its folder.
+    /// Parses the settings. `file` appears in errors, and templates are resolved against its directory.
     ///
     /// # Errors
-    /// All that is wrong with the text.
+    /// Fails with every error in the text.
     pub fn parse(text: &str, file: &Path) -> Result<Self, SettingsError> {
         let shown = file.display();
         let mut settings: Self = toml::from_str(text)
@@ -107,19 +108,20 @@ impl LocalCloudSettings {
         let mut errors = Vec::new();
         if !settings.listen.ip().is_loopback() {
             let listen = settings.listen;
-            errors.push(format!("listen: {listen} is not on loopback: whoever reaches it starts processes here"));
+            errors.push(format!("listen: {listen} is not on loopback, but anyone who reaches it can start processes; use \
+             127.0.0.1 or [::1]"));
         }
         if settings.groups.is_empty() {
-            errors.push("group: there is none; write [[group]] with role, min, max, program and slot".to_owned());
+            errors.push("group: none is defined; add a [[group]] with role, min, max, program and slot".to_owned());
         }
         for at in 0..settings.groups.len() {
             let role = settings.groups[at].role;
             if settings.groups[..at].iter().any(|other| other.role == role) {
-                errors.push(format!("group: there are two for {role}; keep one"));
+                errors.push(format!("group: {role} is defined twice; remove one"));
             }
             settings.groups[at].complete(folder, &mut errors);
         }
-        // Programs run in their own folders.
+        // Use an absolute path, because each program runs in its instance's directory.
         if let Ok(absolute) = std::path::absolute(&settings.dir) {
             settings.dir = absolute;
         }
@@ -136,7 +138,7 @@ impl LocalCloudSettings {
 }
 
 impl GroupSettings {
-    /// Fills in what has a default, reads the templates, and tries every placeholder in every slot.
+    /// Applies defaults, reads the templates, and checks that every slot defines every placeholder.
     fn complete(&mut self, folder: &Path, errors: &mut Vec<String>) {
         let role = self.role;
         let mut refuse = |problem: String| errors.push(format!("group {role}: {problem}"));
@@ -148,23 +150,23 @@ impl GroupSettings {
         }
         let (min, max, desired, slots) = (self.min, self.max, self.desired, self.slots.len());
         if !(min..=max).contains(&desired) {
-            refuse(format!("min {min}, desired {desired} and max {max} must not fall"));
+            refuse(format!("desired ({desired}) must be between min ({min}) and max ({max})"));
         }
         if slots < max as usize {
-            refuse(format!("{slots} slot(s) cannot hold {max} instances; write a [[group.slot]] for each"));
+            refuse(format!("max is {max}, but the number of slots is {slots}; add a [[group.slot]] for each instance"));
         }
         if self.programs.is_empty() {
-            refuse("program: there is none, so that an instance would be nothing".to_owned());
+            refuse("program: none is defined; add a [[group.program]]".to_owned());
         }
         if !self.node.contains("{n}") || NodeId::new(self.node.replace("{n}", "1")).is_err() {
-            refuse(format!("node: {:?} does not do; write for example \"dist-{{n}}\"", self.node));
+            refuse(format!("node: {:?} is not a valid name pattern; use for example \"dist-{{n}}\"", self.node));
         }
         for file in &mut self.files {
             if let Some(template) = &file.template {
                 let path = folder.join(template);
                 match std::fs::read_to_string(&path) {
                     Ok(text) => file.text = text,
-                    Err(error) => refuse(format!("file {}: {} cannot be read: {error}", file.name, path.display())),
+                    Err(error) => refuse(format!("file {}: cannot read {}: {error}", file.name, path.display())),
                 }
             }
         }
@@ -172,13 +174,13 @@ impl GroupSettings {
             self.files.iter().map(|file| &file.name).chain(self.prepare.iter().filter_map(|step| step.output.as_ref()));
         for name in names.chain(self.programs.iter().map(|program| &program.name)) {
             if name.is_empty() || name.contains('/') || name.starts_with('.') {
-                refuse(format!("{name:?} does not do as a name; write one without slashes, such as \"agent.toml\""));
+                refuse(format!("{name:?} is not a valid name; use one without slashes or a leading dot, such as \"agent.toml\""));
             }
         }
         let commands = self.prepare.iter().map(|step| &step.command).chain(self.programs.iter().map(|p| &p.command));
         let commands: Vec<&Vec<String>> = commands.collect();
         if commands.iter().any(|command| command.is_empty()) {
-            refuse("command: is empty; write a program and its arguments".to_owned());
+            refuse("command: is empty; list a program and its arguments".to_owned());
         }
         let texts = commands.into_iter().flatten().chain(self.files.iter().map(|file| &file.text));
         let names: BTreeSet<&str> = texts.flat_map(|text| placeholders_in(text)).collect();
@@ -186,12 +188,12 @@ impl GroupSettings {
         for slot in 0..slots {
             let known = self.placeholders(&instance, &node, slot, Path::new("d"));
             for name in names.iter().filter(|name| !known.contains_key(**name)) {
-                refuse(format!("slot {slot} gives no {name:?}, which {{{name}}} stands for"));
+                refuse(format!("slot {slot} does not define {name:?}, which the placeholder {{{name}}} needs"));
             }
         }
     }
 
-    /// What stands for `{name}` in this instance's files and commands.
+    /// Returns the value of each `{name}` placeholder for this instance.
     pub fn placeholders(
         &self,
         instance: &InstanceId,
@@ -215,7 +217,7 @@ impl GroupSettings {
     }
 }
 
-/// Names that stand in braces, nothing else beside them.
+/// Returns the placeholder names in the text. Braces that contain anything but a plain name are ignored.
 fn placeholders_in(text: &str) -> impl Iterator<Item = &str> {
     text.split('{').skip(1).filter_map(|rest| {
         let name = &rest[..rest.find('}')?];
@@ -224,7 +226,7 @@ fn placeholders_in(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// In one go: what a placeholder gave is not searched again.
+/// Replaces the placeholders in one pass, so that substituted values are not expanded again.
 pub fn fill(text: &str, known: &BTreeMap<String, String>) -> String {
     let mut parts = text.split('{');
     let mut filled = parts.next().unwrap_or_default().to_owned();
@@ -296,14 +298,14 @@ ip = "127.77.0.2"
     #[test]
     fn what_is_wrong_is_told_with_what_to_write() {
         assert!(said("127.0.0.1:8770", "0.0.0.0:8770").contains("is not on loopback"));
-        assert!(said("max = 2", "max = 3").contains("2 slot(s) cannot hold 3 instances"));
-        assert!(said("min = 1", "min = 3").contains("must not fall"));
-        assert!(said("{ip}", "{rtsp}").contains("slot 0 gives no \"rtsp\", which {rtsp} stands for"));
+        assert!(said("max = 2", "max = 3").contains("max is 3, but the number of slots is 2"));
+        assert!(said("min = 1", "min = 3").contains("must be between min"));
+        assert!(said("{ip}", "{rtsp}").contains("slot 0 does not define \"rtsp\", which the placeholder {rtsp} needs"));
         assert!(said("\"agent.toml\"", "\"../agent.toml\"").contains("without slashes"));
         assert!(said("role = \"distribution\"", "role = \"other\"").contains("c.toml"));
         assert!(said("min = 1", "mni = 1").contains("mni"));
         assert!(said("max = 2", "max = 2\nlaunch_delay = \"5\"").contains("has no unit"));
         let both = said("max = 2", "max = 3\nnode = \"dist\"");
-        assert_eq!(both.lines().count(), 2, "all at once: {both}");
+        assert_eq!(both.lines().count(), 2, "all errors are reported together: {both}");
     }
 }

@@ -1,16 +1,18 @@
-//! The fleet's settings: one text, in versions, and the same on every node in the end.
+//! The version history of the fleet settings, which converges to the same state on every node. The agent stores and
+//! exchanges the versions, and this crate decides which one wins.
 //!
-//! A [`History`] is a set of versions. It grows by changes that are made here ([`History::change`]) and by those that others know
-//! ([`History::take`]), and the newest [`KEPT`] stay. The greatest holds: by number, which is one above that of the version it was made
-//! from, then by time. So all nodes that know the same versions agree, in whatever order they heard of them.
+//! A [`History`] is a set of versions. It grows through local changes ([`History::change`]) and versions from peers
+//! ([`History::merge`]), and keeps the newest [`MAX_VERSIONS`]. Each version's number is one more than its parent's.
+//! The highest number wins, and the later time breaks a tie. Nodes that know the same versions therefore agree, in
+//! whatever order they received them.
 //!
 //! ```text
-//!  1 --- 2 --- 3 --- 4     holds
+//!  1 --- 2 --- 3 --- 4     in effect
 //!         \
-//!          3'              made beside 3, by somebody who was cut off: lost, and told until somebody settles it
+//!          3'              made on a partitioned node: lost, and reported until an operator resolves it
 //! ```
 //!
-//! Architecture invariant: no sockets, no clock, no randomness, and no idea what the text says.
+//! Architecture invariant: this crate uses no sockets, clock or randomness, and does not interpret the settings text.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,46 +20,46 @@ use std::sync::Arc;
 use mtxfleet_wire::{SettingsId, SettingsReport, SettingsVersion, UnixMillis, fnv1a};
 use serde::{Deserialize, Serialize, Serializer};
 
-/// Versions that are kept.
+/// The number of versions that a history keeps.
 pub const KEPT: usize = 50;
 
-/// One of the texts that the fleet had.
+/// One version of the fleet settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// Unlike that of any other version.
+    /// A unique ID, made of the version number and a random suffix.
     pub id: SettingsId,
     pub number: u64,
-    /// The one that it was made from.
+    /// The parent version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<SettingsId>,
     pub at: UnixMillis,
-    /// Who made it.
+    /// The author of the change.
     #[serde(default)]
     pub by: String,
     #[serde(default)]
     pub why: String,
-    /// Lost ones of which nobody is to be reminded any more.
+    /// The lost versions that this version resolves, so that they are no longer reported.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settles: Vec<SettingsId>,
     pub text: String,
 }
 
-/// What somebody wants to hold from now on.
+/// A request to create a new version.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Change {
-    /// The version that it was made from.
+    /// The version that the change is based on.
     pub from: Option<SettingsId>,
     pub text: String,
     pub by: String,
     pub why: String,
-    /// Lost ones that are settled by it.
+    /// The lost versions that this change resolves.
     pub settles: Vec<SettingsId>,
 }
 
-/// Nothing has changed.
+/// The change was rejected because it is not based on the current version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "it was made from {}, and {} holds by now: make it again from that",
+    "the change is based on {}, but the current version is {}; redo it on the current version",
     from.as_ref().map_or("no version", SettingsId::as_str),
     newest.as_ref().map_or("none", SettingsId::as_str)
 )]
@@ -66,7 +68,7 @@ pub struct Outdated {
     pub newest: Option<SettingsId>,
 }
 
-/// The greatest is the last.
+/// A set of versions, sorted so that the current version is last.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "Vec<Version>")]
 pub struct History {
@@ -74,20 +76,21 @@ pub struct History {
 }
 
 impl History {
-    /// The one that holds.
+    /// Returns the version that is in effect.
     pub fn newest(&self) -> Option<&Arc<Version>> {
         self.versions.last()
     }
 
-    /// The newest first.
+    /// Returns all versions, newest first.
     pub fn versions(&self) -> impl Iterator<Item = &Arc<Version>> {
         self.versions.iter().rev()
     }
 
-    /// Makes a version that holds. `random` tells it from others that are made at the same time elsewhere. One that changes nothing is none.
+    /// Creates a new current version. `random` distinguishes it from versions that other nodes create concurrently. A
+    /// change that alters nothing returns the current version.
     ///
     /// # Errors
-    /// [`Outdated`].
+    /// Returns [`Outdated`] if the change is not based on the current version.
     pub fn change(&mut self, change: Change, random: u32, at: UnixMillis) -> Result<Arc<Version>, Outdated> {
         let newest = self.newest();
         if newest.map(|newest| &newest.id) != change.from.as_ref() {
@@ -111,7 +114,7 @@ impl History {
         Ok(version)
     }
 
-    /// Takes in what others know. False: all of it was known.
+    /// Adds versions from a peer. Returns false if the history is unchanged.
     pub fn take(&mut self, versions: impl IntoIterator<Item = Arc<Version>>) -> bool {
         let before = self.known();
         self.put(versions);
@@ -125,7 +128,8 @@ impl History {
         self.versions.drain(..self.versions.len().saturating_sub(KEPT));
     }
 
-    /// Of those that somebody else does not have, the newest first: as many as have this many bytes of text together, and one at least.
+    /// Returns the versions that are not in `has`, newest first, up to a total of `bytes` of text. The first is
+    /// included even if it is larger.
     pub fn lacking(&self, has: &BTreeSet<SettingsId>, bytes: usize) -> Vec<Arc<Version>> {
         let mut bytes_left = bytes;
         let fits = |version: &&Arc<Version>| {
@@ -136,7 +140,7 @@ impl History {
         self.versions().filter(|version| !has.contains(&version.id)).take_while(fits).cloned().collect()
     }
 
-    /// The same at two nodes that know the same versions.
+    /// Returns a digest of the version IDs. It is equal on nodes that know the same versions.
     pub fn known(&self) -> u64 {
         let ids: Vec<&str> = self.versions.iter().map(|version| version.id.as_str()).collect();
         fnv1a(ids.join(" ").as_bytes())
@@ -146,7 +150,7 @@ impl History {
         self.versions.iter().map(|version| version.id.clone()).collect()
     }
 
-    /// Changes that were made beside one that holds, and that nobody has settled: the last of each.
+    /// Returns the last version of each branch that lost a conflict and has not been resolved.
     pub fn lost(&self) -> impl Iterator<Item = &Arc<Version>> {
         let led_on: BTreeSet<&SettingsId> = self.versions.iter().filter_map(|version| version.from.as_ref()).collect();
         let settled: BTreeSet<&SettingsId> = self.versions.iter().flat_map(|version| &version.settles).collect();
@@ -158,7 +162,8 @@ impl History {
         self.versions.iter().any(|version| version.id == *id)
     }
 
-    /// By its id, or by its number: then it is the one that led to what holds, where there are several.
+    /// Finds a version by ID or number. If several versions have that number, prefers the ancestor of the current
+    /// version.
     pub fn find(&self, name: &str) -> Option<&Arc<Version>> {
         let number = name.parse::<u64>().ok();
         let of_line = self.line().find(|version| Some(version.number) == number);
@@ -166,7 +171,7 @@ impl History {
             .or_else(|| self.versions().find(|version| version.id.as_str() == name || Some(version.number) == number))
     }
 
-    /// What holds, and what led to it.
+    /// Returns the current version and its ancestors.
     fn line(&self) -> impl Iterator<Item = &Arc<Version>> {
         let mut next = self.newest().map(|newest| &newest.id);
         self.versions().filter(move |version| {
@@ -178,7 +183,7 @@ impl History {
         })
     }
 
-    /// For gossip.
+    /// Returns the summary of this history that is gossiped.
     pub fn report(&self) -> SettingsReport {
         SettingsReport {
             version: self.newest().map(|newest| newest.id.clone()),
@@ -187,7 +192,7 @@ impl History {
         }
     }
 
-    /// One as it is shown, without its text.
+    /// Returns a version's metadata for the API, without its text.
     pub fn view(&self, version: &Version) -> SettingsVersion {
         SettingsVersion {
             version: version.id.clone(),

@@ -1,11 +1,11 @@
-//! What one history does; several that meet are in `tests/agree.rs`.
+//! Unit tests for a single history. `tests/agree.rs` tests the convergence of several.
 
 use super::*;
 
 fn change(history: &mut History, text: &str, random: u32) -> Arc<Version> {
     let from = history.newest().map(|newest| newest.id.clone());
     let change = Change { from, text: text.to_owned(), ..Change::default() };
-    history.change(change, random, UnixMillis(u64::from(random))).expect("it is made from the newest")
+    history.change(change, random, UnixMillis(u64::from(random))).expect("the change is based on the current version")
 }
 
 #[test]
@@ -14,13 +14,13 @@ fn a_change_of_what_does_not_hold_any_more_is_refused_and_names_what_does() {
     let first = change(&mut history, "a", 1);
     let second = change(&mut history, "b", 2);
     let stale = Change { from: Some(first.id.clone()), text: "c".to_owned(), ..Change::default() };
-    let refused = history.change(stale, 3, UnixMillis(3)).expect_err("another one holds");
+    let refused = history.change(stale, 3, UnixMillis(3)).expect_err("the parent is outdated");
     assert_eq!(
         refused.to_string(),
-        "it was made from 1-00000001, and 2-00000002 holds by now: make it again from that"
+        "the change is based on 1-00000001, but the current version is 2-00000002; redo it on the current version"
     );
     assert_eq!(history.newest(), Some(&second));
-    assert_eq!(change(&mut history, "b", 4), second, "the same text is no change");
+    assert_eq!(change(&mut history, "b", 4), second, "identical text creates no version");
 }
 
 #[test]
@@ -42,11 +42,11 @@ fn the_way_back_is_by_number_and_a_lost_change_is_told_until_it_is_settled() {
     assert!(here.view(here.find("2-00000009").expect("known")).lost);
 
     change(&mut here, "d", 4);
-    assert_eq!(lost(&here), ["2-00000009"], "somebody changed something else");
+    assert_eq!(lost(&here), ["2-00000009"], "an unrelated change does not resolve it");
     let newest = here.newest().expect("there").clone();
     let settles = here.lost().map(|lost| lost.id.clone()).collect();
     let as_it_is = Change { from: Some(newest.id.clone()), text: newest.text.clone(), settles, ..Change::default() };
-    here.change(as_it_is, 5, UnixMillis(5)).expect("it is made from the newest");
+    here.change(as_it_is, 5, UnixMillis(5)).expect("the change is based on the current version");
     assert_eq!(lost(&here), [] as [&str; 0]);
 }
 
@@ -59,11 +59,11 @@ fn what_another_lacks_comes_newest_first_and_in_pieces() {
     while other != history {
         let piece = history.lacking(&other.ids(), 250);
         assert!(other.take(piece));
-        assert_eq!(other.newest(), history.newest(), "the one that holds comes first");
+        assert_eq!(other.newest(), history.newest(), "the current version is sent first");
         rounds += 1;
     }
     assert_eq!(rounds, 2);
-    assert_eq!(history.lacking(&BTreeSet::new(), 1).len(), 1, "one that is longer comes alone");
+    assert_eq!(history.lacking(&BTreeSet::new(), 1).len(), 1, "an oversized version is sent alone");
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! Nodes that change their settings at once, are cut off, start again and join, over seeded schedules: in the end all have the same, and
-//! nothing is lost without a word.
+//! Simulates nodes that change the settings concurrently, are partitioned, restart and join, using seeded random
+//! schedules. All nodes must converge, and every lost change must be reported.
 //!
-//! `MTXFLEET_SETTINGS_SEED=...` runs one schedule again, and shows what happened in it.
+//! Set `MTXFLEET_SETTINGS_SEED` to replay one schedule and print its log.
 
 use std::collections::BTreeSet;
 
@@ -26,18 +26,18 @@ impl Random {
 
 struct Node {
     history: History,
-    /// As it was written last: before anything else was done with it.
+    /// The serialized history, which is saved after every change.
     disk: String,
-    /// Only nodes of one side hear each other.
+    /// The node's network partition. Only nodes on the same side can communicate.
     side: usize,
-    /// By how much its clock is off, in milliseconds.
+    /// The node's clock offset, in milliseconds.
     clock: u64,
 }
 
 struct World {
     random: Random,
     nodes: Vec<Node>,
-    /// All that anybody was told is done.
+    /// The IDs of all changes that were acknowledged.
     made: BTreeSet<SettingsId>,
     log: Vec<String>,
     now: u64,
@@ -74,14 +74,14 @@ impl World {
             10 => {
                 let node = &mut self.nodes[at];
                 node.history = serde_json::from_str(&node.disk).expect("readable");
-                self.log.push(format!("{at} starts again"));
+                self.log.push(format!("{at} restarts"));
             }
             _ if self.nodes.len() < 6 => self.join(),
             _ => {}
         }
     }
 
-    /// Of the newest, or of one that somebody looked at some time ago.
+    /// Makes a change on node `at`, based on either the current version or an outdated one.
     fn change(&mut self, at: usize) {
         let (random, old) = (self.random.below(1 << 32) as u32, self.random.below(3));
         let (now, node) = (self.now, &mut self.nodes[at]);
@@ -90,7 +90,7 @@ impl World {
         let text = format!("by {at} at {now}");
         let made =
             node.history.change(Change { from, text, ..Change::default() }, random, UnixMillis(now + node.clock));
-        assert_eq!(made.is_ok(), is_newest, "a change of an older version is refused, and no other");
+        assert_eq!(made.is_ok(), is_newest, "a change is accepted only if it is based on the current version");
         if let Ok(made) = made {
             node.disk = serde_json::to_string(&node.history).expect("written");
             self.log.push(format!("{at} makes {}", made.id));
@@ -98,7 +98,7 @@ impl World {
         }
     }
 
-    /// `at` asks `other` for what it lacks, as often as it takes.
+    /// Node `at` fetches versions from `other` until it has them all.
     fn meet(&mut self, at: usize, other: usize) {
         if self.nodes[at].side != self.nodes[other].side {
             return;
@@ -110,7 +110,7 @@ impl World {
                 break;
             }
             node.disk = serde_json::to_string(&node.history).expect("written");
-            self.log.push(format!("{at} hears of {other}"));
+            self.log.push(format!("{at} syncs from {other}"));
         }
     }
 
@@ -130,7 +130,7 @@ impl World {
         }
         let lost: BTreeSet<&SettingsId> = first.lost().map(|lost| &lost.id).collect();
         for id in &self.made {
-            // What holds, or is told as lost, was made from this one, or is it.
+            // The change must be the current version, a reported lost version, or an ancestor of one of them.
             let is_known = |end: &SettingsId| {
                 let mut next = Some(end.clone());
                 while let Some(id_of) = next {
@@ -143,7 +143,7 @@ impl World {
             };
             let newest = first.newest().map(|newest| &newest.id);
             if !newest.into_iter().chain(lost.iter().copied()).any(is_known) {
-                return Err(format!("{id} is lost without a word"));
+                return Err(format!("{id} was lost without being reported"));
             }
         }
         Ok(())

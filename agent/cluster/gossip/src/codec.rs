@@ -1,4 +1,4 @@
-//! chitchat's messages as bytes, compressed where that saves a datagram.
+//! Serializes chitchat messages, and compresses those that do not fit in one datagram.
 
 use std::io;
 
@@ -7,12 +7,13 @@ use zstd::bulk::{Compressor, Decompressor};
 
 use super::counters::Refusal;
 
-/// Longest message, compressed or not. A delta is at most 65,507 bytes; a digest has about 60 bytes for each node.
+/// The maximum message size, compressed or not. A delta is at most 65,507 bytes, and a digest has about 60 bytes per
+/// node.
 pub const MAX_MESSAGE: usize = 1 << 20;
 
-/// Deltas are compressed by chitchat already; what is left to gain is in digests, whose entries are alike but for some
-/// bytes. The first of zstd's fast levels finds that as well as its ordinary ones, in half the time or less: it does not
-/// look for an entropy code of the rest.
+/// The zstd compression level. chitchat already compresses deltas, so the gain is in digests, whose entries differ in
+/// only a few bytes. The first fast level compresses those as well as the normal levels in half the time, because it
+/// skips entropy coding.
 const LEVEL: i32 = -1;
 
 pub struct Codec {
@@ -24,7 +25,7 @@ pub struct Codec {
 
 impl Codec {
     /// # Errors
-    /// zstd has no memory for its tables.
+    /// Fails if zstd cannot allocate its tables.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             compressor: Compressor::new(LEVEL)?,
@@ -34,8 +35,8 @@ impl Codec {
         })
     }
 
-    /// The bytes of `message`, and their length when decompressed (0: they are not compressed). What fits into `max_body`
-    /// bytes, one datagram, is not compressed.
+    /// Returns the encoded message and its uncompressed length, which is 0 if it is not compressed. A message that fits
+    /// in `max_body` bytes (one datagram) is not compressed.
     pub fn encode(&mut self, message: &ChitchatMessage, max_body: usize) -> (&[u8], u32) {
         self.raw.clear();
         message.serialize(&mut self.raw);
@@ -44,7 +45,7 @@ impl Codec {
             return (&self.raw, 0);
         }
         self.compressed.clear();
-        // No more room than the message has now: what does not become smaller stays as it is.
+        // Reserve only the uncompressed size. A message that does not shrink is sent uncompressed.
         self.compressed.reserve(raw_length);
         match (self.compressor.compress_to_buffer(&self.raw, &mut self.compressed), u32::try_from(raw_length)) {
             (Ok(length), Ok(raw_length)) if length < self.raw.len() => (&self.compressed, raw_length),
@@ -53,7 +54,8 @@ impl Codec {
     }
 
     /// # Errors
-    /// [`Refusal::Oversize`] for more than [`MAX_MESSAGE`] bytes, before any is decompressed; [`Refusal::Unreadable`].
+    /// Returns [`RejectReason::Oversize`], without decompressing, if the message exceeds [`MAX_MESSAGE`] bytes. Returns
+    /// [`RejectReason::Unreadable`] if it cannot be decoded.
     pub fn decode(&mut self, bytes: &[u8], raw_length: u32) -> Result<ChitchatMessage, Refusal> {
         let mut raw = bytes;
         if raw_length > 0 {
@@ -74,22 +76,24 @@ impl Codec {
     }
 }
 
-/// Makes the digest in `message` say of the `dead` that it does not list that its sender has all their values.
+/// Edits a received digest to claim that its sender already has all values of the `dead` nodes that the digest omits.
 ///
-/// An agent that starts counts the grace of the dead from then, and so remembers them for longer than the others. chitchat would
-/// send these all that the dead have said, in each handshake and before anything else, until nothing of the living fits into a
-/// delta. Whoever has not heard of them yet learns their ids from this node's digest, and lists them in the next round.
+/// A restarted agent counts the grace period of dead nodes from its own start, so it remembers them longer than its
+/// peers do. chitchat would then send those peers the dead nodes' state first in every handshake, leaving no room in
+/// the delta for live nodes. A peer that has never seen the dead nodes learns their IDs from this node's digest and
+/// lists them in the next round.
 pub fn withhold_the_dead(message: &mut ChitchatMessage, dead: &[ChitchatId]) -> Result<(), Refusal> {
     if let ChitchatMessage::Syn { digest, .. } | ChitchatMessage::SynAck { digest, .. } = message
         && !dead.is_empty()
     {
-        // It is opened only as bytes: a count, then entries, of which the later of two with one id holds.
+        // A digest can be edited only in serialized form, which is a count followed by entries. If an ID appears twice,
+        // the later entry wins.
         let listed = digest.serialize_to_vec();
         let count = usize::from(u16::from_le_bytes([listed[0], listed[1]])) + dead.len();
         let mut bytes = u16::try_from(count).map_err(|_| Refusal::Oversize)?.serialize_to_vec();
         for id in dead {
             id.serialize(&mut bytes);
-            // Heartbeat, last version collected, highest version.
+            // The fields are the heartbeat, the last garbage-collected version and the maximum version.
             [0, 0, u64::MAX].iter().for_each(|figure| figure.serialize(&mut bytes));
         }
         bytes.extend(&listed[2..]);
@@ -104,7 +108,8 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A SYN as a fleet of `nodes` sends it: chitchat's digests cannot be made from outside but by reading one.
+    /// Builds the SYN message of a fleet with `nodes` nodes. A chitchat digest can be constructed only by deserializing
+    /// it.
     pub fn syn(nodes: u64) -> ChitchatMessage {
         let mut bytes = 45_139_u16.to_le_bytes().to_vec();
         bytes.extend([0, 0]);
@@ -140,13 +145,13 @@ pub(super) mod tests {
         let bomb = zstd::bulk::compress(&vec![0; 100 * MAX_MESSAGE], 1).unwrap();
         assert_eq!(codec.decode(&bomb, u32::MAX), Err(Refusal::Oversize));
         assert_eq!(codec.decode(&bomb, MAX_MESSAGE as u32 + 1), Err(Refusal::Oversize));
-        // One that says less than it holds is cut off at what it says.
+        // Decompression stops at the declared length if the data is longer.
         assert_eq!(codec.decode(&bomb, 1_000), Err(Refusal::Unreadable));
         assert!(codec.raw.capacity() <= MAX_MESSAGE);
-        // One that says more is no message either.
+        // Data that is shorter than the declared length is rejected too.
         let short = zstd::bulk::compress(&[0; 10], 1).unwrap();
         assert_eq!(codec.decode(&short, 11), Err(Refusal::Unreadable));
-        // And the codec goes on.
+        // The codec still works after these errors.
         let (bytes, raw_length) = codec.encode(&syn(30), 100);
         let bytes = bytes.to_vec();
         assert_eq!(codec.decode(&bytes, raw_length), Ok(syn(30)));
@@ -159,7 +164,7 @@ pub(super) mod tests {
             raw_length in prop_oneof![Just(0), any::<u32>(), 0..2_000_u32],
             kind in 0..5_u8,
         ) {
-            // Half-way plausible ones get further.
+            // A valid header lets the input reach deeper into the parser.
             if bytes.len() > 4 {
                 bytes[..2].copy_from_slice(&45_139_u16.to_le_bytes());
                 bytes[2..4].copy_from_slice(&[0, kind]);

@@ -1,4 +1,4 @@
-//! What gossip has sent, received and refused, for `/metrics`.
+//! The gossip counters that `/metrics` exposes, and a few flags that the gossip tasks share.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,26 +8,27 @@ use tokio::sync::{SetOnce, watch};
 
 use super::strangers::Strangers;
 
-/// Why a datagram, or the message in it, was not taken.
+/// The reason why a datagram, or the message in it, was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Refusal {
-    /// Not sealed with a key of this cluster: forged, damaged, or from a node with the wrong key.
+    /// Authentication failed. The datagram is forged or corrupt, or its sender has the wrong key.
     Forged,
-    /// Of another cluster, by its name.
+    /// The datagram belongs to a cluster with a different name.
     OtherCluster,
-    /// Its counter was seen before or is too old, or a newer start of its sender is known.
+    /// The datagram's counter was already seen or is too old, or its sender has since restarted.
     Replayed,
-    /// Shorter than any datagram of ours, or not of our format.
+    /// The datagram is too short or has an unknown format.
     Truncated,
-    /// Longer than any datagram of ours.
+    /// The datagram is longer than the protocol allows.
     Oversize,
-    /// In this node's own name: a loop, or two agents with one node id.
+    /// The datagram carries this node's own ID, because of a network loop or two agents with the same ID.
     OwnName,
-    /// From an older start of its sender at another address: two agents with one node id, or it has just moved.
+    /// The datagram comes from an older generation of its sender at a different address. Either two agents share a node
+    /// ID, or the node has just moved.
     IdTwice,
-    /// Parts of a long message whose other parts did not come in time, or that do not fit together.
+    /// The fragments of a message were inconsistent or did not all arrive in time.
     Reassembly,
-    /// Authentic, but not a message that this version reads.
+    /// The datagram is authentic, but this version cannot parse the message.
     Unreadable,
 }
 
@@ -44,7 +45,7 @@ impl Refusal {
         Self::Unreadable,
     ];
 
-    /// The `reason` label of the metric.
+    /// Returns the value of the metric's `reason` label.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Forged => "forged",
@@ -60,34 +61,35 @@ impl Refusal {
     }
 }
 
-/// Live counters, shared by the transport and whoever reads them.
+/// Live counters that the transport shares with its readers.
 #[derive(Debug, Default)]
 pub struct GossipCounters {
-    /// But for what was refused.
+    /// All metrics except the rejection counts, which are in `refused`.
     figures: Mutex<GossipFigures>,
-    /// Handshakes that this node began and ended by sending the other what it lacked.
+    /// The number of handshakes that this node started and completed by sending the peer its missing values.
     pub(super) handshakes: AtomicU64,
-    /// Handshakes that are to begin whatever the size of the fleet, since their news cannot wait.
+    /// The number of urgent handshakes that must not be skipped, regardless of the fleet's size.
     pub(super) to_tell: AtomicU64,
-    /// As the pace of the last look says.
+    /// How many handshakes to skip for each one that is sent, as set by the latest poll.
     pub(super) left_out: AtomicU64,
-    /// This node has set more than figures since the last look.
+    /// Whether this node has published anything other than routine metrics since the last poll.
     pub(super) has_news: AtomicBool,
-    /// Whom chitchat took for dead at the last look.
+    /// The nodes that chitchat considered dead at the last poll.
     pub(super) dead: watch::Sender<Vec<ChitchatId>>,
     refused: [AtomicU64; Refusal::ALL.len()],
     pub strangers: Strangers,
-    /// Generation of an earlier run of this agent that was later by its clock: the others hear this one only as a later one still.
+    /// Set if peers know an earlier run of this agent with a higher generation, which happens if the clock went
+    /// backwards. Peers accept this agent only if it uses a generation above this value.
     pub later_start: SetOnce<u64>,
 }
 
 impl GossipCounters {
-    /// How many of them there are now.
+    /// Counts a rejection and returns the new total for that reason.
     pub(super) fn refuse(&self, why: Refusal) -> u64 {
         self.refused[why as usize].fetch_add(1, Relaxed) + 1
     }
 
-    /// To count in. Nobody holds it for longer than that.
+    /// Locks the metrics for an update. Hold the lock only briefly.
     pub(super) fn figures(&self) -> MutexGuard<'_, GossipFigures> {
         self.figures.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -98,32 +100,32 @@ impl GossipCounters {
     }
 }
 
-/// The counters at one moment. All of them only grow, except `streams_not_gossiped`.
+/// A snapshot of the gossip metrics. All are counters except `streams_not_gossiped`, which is a gauge.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GossipFigures {
-    /// Everything that arrived, refused ones included. Bytes are UDP payload.
+    /// All received datagrams, including rejected ones. The byte counts measure UDP payload.
     pub datagrams_in: u64,
     pub bytes_in: u64,
     pub datagrams_out: u64,
     pub bytes_out: u64,
-    /// Questions and answers sent beside gossip, about whether a node lives.
+    /// The number of liveness probes and probe responses sent.
     pub probes: u64,
-    /// Times that this node asked all others about one that did not answer it.
+    /// How often this node asked its peers to probe a node that did not respond directly.
     pub doubts: u64,
-    /// Datagrams that opened with another key than the one this node seals with. When this no longer grows on any node,
-    /// the old key can be taken away.
+    /// Datagrams that were decrypted with a key other than this node's first key. Once this stops growing on every
+    /// node, the old key can be removed.
     pub opened_with_old_key: u64,
-    /// Datagrams that the operating system would not send, such as to a host without a route.
+    /// Datagrams that the operating system refused to send, for example because there is no route to the host.
     pub send_failures: u64,
     pub receive_failures: u64,
-    /// Values in a peer's report that could not be parsed; they count as not said.
+    /// Values in peers' reports that could not be parsed. They are treated as absent.
     pub unreadable_values: u64,
-    /// Values of our own that were not gossiped since they are too long.
+    /// This node's values that were not gossiped because they exceed the size limit.
     pub oversize_values: u64,
-    /// Streams of our own that are not gossiped now since their part of the report is full.
+    /// This node's streams that are currently not fully gossiped because their shard is full.
     pub streams_not_gossiped: u64,
     pub seed_lookup_failures: u64,
-    /// Datagrams (messages for [`Refusal::Unreadable`]) that were refused, by reason.
+    /// The number of rejected datagrams for each reason. [`RejectReason::Unreadable`] counts messages instead.
     pub refused: Vec<(Refusal, u64)>,
 }
 

@@ -1,11 +1,12 @@
-//! Who of the others is silent, decided by asking: pure, one [`Silence`] for each, and what they say to each other.
+//! The failure detector, which probes peers whose heartbeat has stopped. It does no I/O and keeps one [`Silence`] state
+//! machine per peer.
 //!
-//! Whoever gossips shows it each peer's newest heartbeat, ten times a second (a *look*), hands it the probes that come
-//! in, and sends those that it wants sent.
+//! The caller polls ten times a second with each peer's newest heartbeat, passes in received probes, and sends the
+//! probes that the detector returns.
 //!
-//! Silence is counted in looks, not in time: when this process itself was stopped for a while, everybody seems silent to
-//! it, and nobody is. For the same reason a look that comes late does not count: what was answered meanwhile is still on
-//! its way through this process.
+//! Silence is measured in polls and not in elapsed time. Otherwise, if this process were paused, every peer would
+//! appear to have failed. For the same reason a late poll does not count, because responses may still be queued inside
+//! this process.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,44 +19,44 @@ use super::pace::Pace;
 use super::probe::{Nonce, Probe, Received, Subject};
 use super::silence::{Act, Silence};
 
-/// How often the others are looked at.
+/// The interval at which peers' heartbeats are polled.
 pub const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Gossip rounds without a sign of life after which a node is asked.
+/// A node is probed after this many gossip rounds without a heartbeat.
 const QUIET_ROUNDS: u32 = 2;
-/// A look that comes so long after the last one is late.
+/// A poll is late if it comes this long after the previous one.
 const LATE: Duration = Duration::from_millis(250);
-/// Where all looks are late, every one of so many must do.
+/// If every poll is late, one in this many still counts.
 const OF_LATE_ONES: u32 = 3;
-/// Peers that are asked, or told, about one that is silent. With these, in a fleet of any size, the chance that all of
-/// them are lost to 25 % loss is nil.
+/// The maximum number of peers that are asked to probe an unresponsive node, or are notified about it. At 25 % packet
+/// loss, the chance of losing all of these messages is negligible.
 const ASKED_AT_MOST: usize = 32;
-/// Peers that are asked again about one that has been silent for a while.
+/// The number of peers that are asked to recheck a node that has been unresponsive for a while.
 const ASKED_AGAIN: usize = 3;
-/// When more than a quarter of all peers, and more than these, do not answer at once, it is more likely that this node is
-/// cut off, or that machine and network have no time for anybody, than that so many crashed. Then looks count at a
-/// quarter of their pace only, few are asked for help, and nobody else's verdict is believed: or the questions would be
-/// the load that keeps the answers away.
+/// The detector is *strained* if more than this many peers, and more than a quarter of all peers, are unresponsive at
+/// once. A partition or an overload is then more likely than that many crashes. While strained, the detector counts
+/// polls at a quarter of the rate, asks few peers for help and ignores their failure reports, so that probes do not add
+/// to the overload.
 const FEW: usize = 2;
 const STRAINED_PACE: Duration = Duration::from_millis(400);
-/// Nodes that are asked on behalf of others between two looks.
+/// The maximum number of nodes probed on behalf of other peers between two polls.
 const CALLED_AT_MOST: usize = 16;
-/// Probes between two looks. When everybody seems silent, nobody answers, and there is no use in asking on and on.
+/// The maximum number of probes sent between two polls. If every peer seems unresponsive, more probes would not help.
 const MAX_TO_SEND: usize = 512;
 
-/// One start of a peer, as gossip knows it at a look.
+/// The gossiped state of one generation of a peer, at the time of a poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heard {
     pub generation: u64,
     pub address: SocketAddr,
     pub heartbeat: u64,
-    /// It said that it leaves for good: nobody asks about it any more.
+    /// Whether the peer has announced that it left permanently. It is then no longer probed.
     pub left: bool,
 }
 
 struct Watched {
     heard: Heard,
     silence: Silence<SocketAddr>,
-    /// Of the questions about its present silence; 0: there is none.
+    /// The nonce of the probes about the peer's current silence, or 0 if there are none.
     nonce: Nonce,
     look: u64,
 }
@@ -70,13 +71,13 @@ pub struct Detector {
     me: Subject,
     quiet_at: u32,
     pub pace: Pace,
-    /// The peer that this node keeps asking while the fleet rests.
+    /// The one peer that this node keeps probing while the fleet is idle.
     next: Option<NodeId>,
-    /// Of a random start, so that nobody who does not read this process can guess what comes.
+    /// Generates nonces. It has a random seed, so that an outsider cannot predict them.
     random: Random,
     watched: BTreeMap<NodeId, Watched>,
     looks: u64,
-    /// Looks in a row that were late.
+    /// The number of consecutive late polls.
     late: u32,
     since_counted: Duration,
     counts: bool,
@@ -87,13 +88,15 @@ pub struct Detector {
     to_send: Vec<(SocketAddr, Probe)>,
 }
 
-/// Looks without a sign of life after which a node is asked; `round`: time between two heartbeats.
+/// Returns the number of polls without a heartbeat after which a node is probed. `round` is the time between
+/// heartbeats.
 pub fn quiet_looks(round: Duration) -> u32 {
     ((round * QUIET_ROUNDS).as_millis().div_ceil(LOOK_EVERY.as_millis()) as u32).max(2)
 }
 
 impl Detector {
-    /// `round`: time between two heartbeats. `random` makes the numbers that answers to this node must bear.
+    /// Creates a detector. `round` is the time between heartbeats, and `random` seeds the nonces that responses must
+    /// echo.
     pub fn new(me: Subject, round: Duration, random: u64) -> Self {
         Self {
             me,
@@ -114,7 +117,7 @@ impl Detector {
         }
     }
 
-    /// A look begins, so long after the last one.
+    /// Starts a poll. `since_last` is the time since the previous poll.
     pub fn begin_look(&mut self, since_last: Duration) {
         self.looks += 1;
         self.called = 0;
@@ -123,12 +126,13 @@ impl Detector {
         self.late = if since_last > LATE { self.late + 1 } else { 0 };
         self.since_counted += since_last;
         let is_late = !self.late.is_multiple_of(OF_LATE_ONES);
-        // By time and not by every fourth look: the fourth may be the late one each time.
+        // Use elapsed time instead of counting every fourth poll, because the fourth poll could be the late one every
+        // time.
         self.counts = !is_late && (!self.is_strained || self.since_counted >= STRAINED_PACE);
         if self.counts {
             self.since_counted = Duration::ZERO;
         }
-        // Who was held up may have missed a doubt.
+        // After a stall, this node may have missed a probe request, so leave the idle mode.
         if self.late > 0 || self.somebody_fell_silent() {
             self.pace.wake();
         }
@@ -137,13 +141,13 @@ impl Detector {
         self.next = live().find(|node| **node > self.me.node).or_else(|| live().next()).cloned();
     }
 
-    /// What is known of one peer at this look. True: it fell silent, or is back, or has started anew.
+    /// Records one peer's state in the current poll. Returns true if the peer's liveness changed.
     pub fn see(&mut self, node: &NodeId, heard: Heard) -> bool {
         let is_same = |known: &Heard| known.generation == heard.generation && known.address == heard.address;
         if !self.watched.get(node).is_some_and(|watched| is_same(&watched.heard)) {
             let mut silence = Silence::new(self.quiet_at);
             let old = self.watched.remove(node);
-            // A later start than the one known is later than all that was known: a sign of life.
+            // A higher generation means that the peer has restarted, which is a sign of life.
             if old.as_ref().is_some_and(|old| heard.generation > old.heard.generation) {
                 silence.heartbeat();
             }
@@ -168,7 +172,7 @@ impl Detector {
         watched.silence.alive() != was
     }
 
-    /// The look ends: who was not seen in it is forgotten, and those are asked who must be.
+    /// Ends the poll. Peers that were not observed are forgotten, and the due probes are queued.
     pub fn end_look(&mut self) {
         let look = self.looks;
         self.watched.retain(|_, watched| watched.look == look);
@@ -181,22 +185,22 @@ impl Detector {
         self.watched.get(node).is_some_and(|watched| watched.silence.alive())
     }
 
-    /// Whether somebody fell silent so lately that others keep time over it.
+    /// Whether a peer became unresponsive so recently that other nodes are still waiting to confirm its death.
     pub fn somebody_fell_silent(&self) -> bool {
         self.watched.values().any(|watched| watched.silence.silent_lately() && !watched.heard.left)
     }
 
-    /// Times that this node asked all others about one that did not answer it.
+    /// Returns how often this node asked its peers to probe a node that did not respond directly.
     pub const fn doubts(&self) -> u64 {
         self.doubts
     }
 
-    /// What is to be asked and answered, by address.
+    /// Removes and returns the queued probes, each with its destination.
     pub fn take_probes(&mut self) -> std::vec::Drain<'_, (SocketAddr, Probe)> {
         self.to_send.drain(..)
     }
 
-    /// Takes in what another asks, or answers. True: somebody fell silent by it, or is back.
+    /// Handles a probe message from another node. Returns true if it changed a peer's liveness.
     pub fn receive(&mut self, received: Received) -> bool {
         let Received { from, probe } = received;
         match probe {
@@ -231,7 +235,7 @@ impl Detector {
         changed
     }
 
-    /// The start that is asked about, if this node watches it.
+    /// Returns the state of the peer generation that a probe refers to, if this node tracks it.
     fn about(&mut self, about: &Subject) -> Option<&mut Watched> {
         let watched = self.watched.get_mut(&about.node)?;
         (watched.heard.generation == about.generation && !watched.heard.left).then_some(watched)
@@ -292,7 +296,7 @@ impl Detector {
         self.to_send.push((watched.heard.address, ping));
     }
 
-    /// To up to `at_most` of the others, another selection each time.
+    /// Sends a message about `node` to up to `limit` other live peers, starting at a random peer.
     fn tell(&mut self, node: &NodeId, at_most: usize, probe: impl Fn(Nonce, Subject) -> Probe) {
         let Some(watched) = self.watched.get(node) else { return };
         let nonce = watched.nonce;

@@ -1,7 +1,7 @@
-//! Who has sent what lately: replay windows per sender, and messages of which some parts are still missing.
+//! Replay protection and message reassembly for received datagrams. Both keep state for each sender.
 //!
-//! Only authenticated datagrams come here, so the bounds below hold against members that misbehave and against loss,
-//! not against strangers, who never get this far.
+//! Only authenticated datagrams reach this module. Its limits therefore guard against packet loss and misbehaving
+//! members, not against outsiders.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -15,36 +15,38 @@ use super::counters::{GossipCounters, Refusal};
 use super::replay::ReplayWindow;
 use super::seal::Opened;
 
-/// Senders remembered. The one not heard for longest gives way, and its replay window with it.
+/// The maximum number of senders tracked. The least recently seen sender is evicted, along with its replay window.
 const MAX_SENDERS: usize = 4_096;
-/// Incomplete messages in all, and of one sender. At 25 % loss a fleet of 30 leaves some 40 a second behind.
+/// The maximum number of incomplete messages in total. At 25 % loss, a fleet of 30 nodes leaves about 40 per second
+/// incomplete.
 const MAX_PARTIAL: usize = 256;
 const MAX_PARTIAL_PER_SENDER: usize = 16;
-/// Bytes held for incomplete messages in all.
+/// The maximum total size of incomplete messages, in bytes.
 const MAX_PARTIAL_BYTES: usize = 4 * MAX_MESSAGE;
-/// A part that is not there after this long was lost: parts leave in one burst.
+/// A fragment that has not arrived after this long is lost, because all fragments are sent in one burst.
 const MAX_AGE: Duration = Duration::from_secs(2);
-/// A start that is silent for so long has ended, if an older one of another address speaks. Nodes gossip five times a second.
+/// If two agents share a node ID, the older one is accepted again once the newer one has sent nothing for this long.
+/// Nodes gossip five times a second.
 const TWIN_GONE: Duration = Duration::from_secs(10);
-/// Smallest body of a part but the last is 984 bytes (a node id of 128 characters, IPv6), so a message has at most
-/// this many.
+/// The maximum number of fragments per message. Every fragment except the last carries at least 984 bytes, which is the
+/// case for a 128-character node ID and IPv6.
 const MAX_PARTS: u16 = (MAX_MESSAGE / 984 + 1) as u16;
 
-/// A message put together again, still compressed if `raw_length` is not 0.
+/// A reassembled message. It is still compressed if `raw_length` is not 0.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Whole {
     pub bytes: Vec<u8>,
     pub raw_length: u32,
 }
 
-/// Replay protection and reassembly of one receiver.
+/// The replay and reassembly state of one receiver.
 ///
-/// A receiver that has just started (or forgot a sender, see [`MAX_SENDERS`]) takes the first generation and counter it
-/// hears from a sender, so a datagram recorded before can be replayed to it once.
+/// A receiver that has just started, or has evicted a sender (see [`MAX_SENDERS`]), accepts the first generation and
+/// counter that it sees from that sender. A recorded datagram can therefore be replayed to it once.
 #[derive(Debug, Default)]
 pub struct Senders {
     known: HashMap<NodeId, Origin>,
-    /// The oldest first.
+    /// The incomplete messages, oldest first.
     partial: Vec<Partial>,
 }
 
@@ -63,19 +65,20 @@ struct Partial {
     message: u64,
     raw_length: u32,
     count: u16,
-    /// Those that have come, by index.
+    /// The fragments received so far, by index.
     parts: BTreeMap<u16, Vec<u8>>,
-    /// Of memory that they take, about.
+    /// The approximate memory used by the fragments.
     bytes: usize,
     started: Instant,
 }
 
 impl Senders {
-    /// Takes one opened datagram in. `Ok(None)`: other parts of its message are still missing.
+    /// Processes one decrypted datagram. Returns `Ok(None)` if its message is still missing fragments. Incomplete
+    /// messages that are evicted are counted in `counters`.
     ///
     /// # Errors
-    /// [`Refusal::Replayed`], [`Refusal::IdTwice`], or [`Refusal::Reassembly`] when it contradicts another part of its
-    /// message, which is then dropped. Incomplete messages that are given up here are counted in `counters`.
+    /// Returns [`RejectReason::Replayed`] or [`RejectReason::DuplicateId`]. Returns [`RejectReason::Reassembly`], and
+    /// drops the message, if the fragment is inconsistent with an earlier one.
     pub fn take(
         &mut self,
         datagram: &Opened<'_>,
@@ -112,17 +115,18 @@ impl Senders {
         Ok(None)
     }
 
-    /// Replay protection alone, for a datagram that is no part of a message.
+    /// Applies only replay protection. Probes use this directly because they are never fragmented.
     ///
     /// # Errors
-    /// [`Refusal::Replayed`] and [`Refusal::IdTwice`].
+    /// Returns [`RejectReason::Replayed`] or [`RejectReason::DuplicateId`].
     pub fn refuse_replay(&mut self, datagram: &Opened<'_>, now: Instant) -> Result<(), Refusal> {
         let sender = &datagram.sender;
         let counter = datagram.part.counter;
         if let Some(known) = self.known.get_mut(&sender.node) {
             if sender.generation < known.generation {
                 let is_same = sender.address == known.address;
-                // Of two agents with one id the later one has ended: the other is heard again, and need not be started anew.
+                // If two agents share an ID and the newer one has stopped, accept the older one again without requiring
+                // a restart.
                 if is_same || now.duration_since(known.heard_at) < TWIN_GONE {
                     return Err(if is_same { Refusal::Replayed } else { Refusal::IdTwice });
                 }

@@ -1,11 +1,11 @@
-//! What `fuzz/` tries.
+//! The entry point for the gossip fuzz target in `fuzz/`.
 
 use mtxfleet_wire::ClusterName;
 
 use crate::codec::Codec;
 use crate::seal::{self, Opener};
 
-/// What anybody may send to the port of gossip; and what a member may have sealed.
+/// Passes `bytes` to the parser for unauthenticated datagrams and to the parsers for decrypted content.
 pub fn gossip(bytes: &[u8]) {
     let Ok(cluster) = ClusterName::new("fuzz") else { return };
     let _ = Opener::new(&cluster, &[[1; 32]]).open(&mut bytes.to_vec());

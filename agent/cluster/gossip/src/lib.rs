@@ -1,12 +1,14 @@
-//! Gossip: who is alive, what each node carries, and how loaded it is.
+//! Shares each node's liveness, streams and load with the rest of the fleet. It runs chitchat over a custom encrypted
+//! UDP transport and adds a probing failure detector.
 //!
-//! chitchat over a transport of our own. A message goes out through [`codec`] (bytes, compressed if long), [`fragments`]
-//! (pieces that fit a datagram) and [`seal`] (encrypted, numbered); a datagram comes in the other way round, and what
-//! does not authenticate goes no further than `seal`. [`publish`] turns this node's report into chitchat's values,
-//! [`peers`] turns the others' values into [`Peer`]s, of which [`reporting`] tells the node, and [`seeds`] finds the first
-//! nodes to speak to. A node that is not heard for two rounds is asked directly and through others ([`probe`]), as
-//! [`detector`] says, and its silence judged by [`silence`]; [`pace`] spares a large fleet most rounds. The tests in `simulation`
-//! run these three on virtual time.
+//! - [`codec`], [`fragments`] and [`seal`] serialize, split and encrypt outgoing messages. Incoming datagrams take the
+//!   reverse path, and nothing is parsed before it is authenticated.
+//! - [`publish`] converts this node's report to chitchat values. [`peers`] parses the other nodes' values into
+//!   [`Peer`]s, and [`reporting`] sends those to the node.
+//! - [`seeds`] finds the first nodes to contact.
+//! - [`detector`] and [`silence`] decide when a peer has failed, by sending a [`probe`] directly and through other
+//!   nodes.
+//! - [`pace`] skips most rounds in a large, idle fleet.
 
 mod codec;
 mod counters;
@@ -53,43 +55,44 @@ use seal::{Opener, Sealer, Sender};
 use sealed_transport::{Outlet, SealedSocket, SealedTransport, SimulatedLoss};
 use seeds::Seeder;
 
-/// Questions and answers of others that wait to be looked at; more are as good as lost.
+/// The capacity of the queue of received probes. Further probes are dropped.
 const PROBES_WAITING: usize = 256;
-/// Peers told at once of what cannot wait. They tell the rest.
+/// The number of peers that receive an urgent update directly. They spread it to the rest.
 const TOLD_AT_ONCE: usize = 8;
-/// So many of them have to have heard it where that is waited for, and how often this is looked at.
+/// The number of completed handshakes that [`Gossip::flush`] waits for.
 const HEARD_ENOUGH: u64 = 3;
 const HEARD_EVERY: Duration = Duration::from_millis(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub struct GossipSettings {
-    /// Datagrams of other clusters are refused, the same key notwithstanding.
+    /// The cluster name. Datagrams from other clusters are rejected even if they use the same key.
     pub cluster: ClusterName,
     pub node: NodeId,
-    /// UDP. Port 0 takes a free one.
+    /// The UDP address to listen on. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// Where the other nodes reach this one. Port 0 stands for the port listened on.
+    /// The address at which other nodes reach this node. Port 0 means the listening port.
     pub advertise: SocketAddr,
-    /// Cluster keys: sealed with the first, opened with any. To replace a key: give every node both, the old one first;
-    /// then, node by node, the new one first; then take the old one away.
+    /// The cluster keys. The first key encrypts, and any key can decrypt. To rotate a key, first give every node both
+    /// keys with the old one first. Then move the new key to the front on each node, and finally remove the old key.
     pub keys: Vec<[u8; 32]>,
-    /// `host:port`, or SRV names; see [`Seed`].
+    /// The seeds, as `host:port` or SRV names. See [`Seed`].
     pub seeds: Vec<String>,
-    /// Time between two rounds; 200 ms.
+    /// The time between gossip rounds. The default is 200 ms.
     pub interval: Duration,
-    /// Suspicion at which a node is not chosen as a partner of gossip; 8. (Who is suspected is decided by asking it.)
+    /// The phi threshold above which a node is not chosen as a gossip partner. The default is 8. It does not affect
+    /// which nodes are suspected, which probes decide.
     pub phi: f64,
-    /// A node silent for this long is forgotten; 15 min.
+    /// A node that has been unresponsive for this long is forgotten. The default is 15 minutes.
     pub dead_node_grace: Duration,
-    /// Names among the seeds are looked up again after this long.
+    /// The interval at which seed names are resolved again.
     pub seed_refresh: Duration,
-    /// Datagrams thrown away on arrival, in a thousand: for tests and benches.
+    /// Simulated packet loss for tests and benchmarks, in received datagrams per thousand.
     pub lose_in_1000: u32,
 }
 
 impl std::fmt::Debug for GossipSettings {
-    /// Without the keys.
+    /// Omits the keys, which are secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("GossipSettings")
             .field("cluster", &self.cluster)
@@ -104,11 +107,11 @@ impl std::fmt::Debug for GossipSettings {
 
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
-    #[error("gossip has no key: give the cluster key, 32 bytes, that all nodes share")]
+    #[error("gossip has no key; set the 32-byte cluster key that all nodes share")]
     NoKey,
-    #[error("{0} is no address that other nodes can reach: advertise this machine's own address for gossip")]
+    #[error("other nodes cannot reach {0}; advertise this machine's own address for gossip")]
     Unreachable(SocketAddr),
-    #[error("gossip cannot listen on UDP {address}: choose another address or port, or stop what uses it")]
+    #[error("gossip cannot listen on UDP {address}; choose another address or port, or stop the process that uses it")]
     Bind {
         address: SocketAddr,
         #[source]
@@ -118,12 +121,12 @@ pub enum GossipError {
     Seed(#[from] InvalidSeed),
     #[error("gossip cannot start: {0}")]
     Start(String),
-    /// Nothing was set: the others keep this node's last value of that key.
-    #[error("the {key} report is {bytes} bytes long and was not gossiped: at most {max} fit", max = mtxfleet_wire::MAX_GOSSIP_VALUE)]
+    /// The value was not published. Other nodes keep this node's previous value for the key.
+    #[error("the {key} report was not gossiped: it has {bytes} bytes, and the limit is {max}", max = mtxfleet_wire::MAX_GOSSIP_VALUE)]
     TooLong { key: &'static str, bytes: usize },
 }
 
-/// This node's membership. Dropping it ends gossip at once, as a crash would.
+/// This node's gossip membership. Dropping it stops gossip immediately, as a crash would.
 pub struct Gossip {
     handle: Arc<ChitchatHandle>,
     counters: Arc<GossipCounters>,
@@ -131,21 +134,21 @@ pub struct Gossip {
     round: Duration,
     listening: SocketAddr,
     advertised: SocketAddr,
-    /// Ends its tasks when dropped.
+    /// The background tasks, which are aborted when this is dropped.
     tasks: JoinSet<()>,
 }
 
 impl Gossip {
-    /// Joins the fleet. Waits for no seed.
+    /// Joins the fleet without waiting for any seed.
     ///
-    /// `generation` is the start time and must be higher at each start of a node: others refuse an older one once they
-    /// heard a newer.
+    /// `generation` is the start time and must increase with each start of a node, because peers reject an older
+    /// generation once they have seen a newer one.
     ///
-    /// The receiver yields all peers, this node not among them, whenever one of them changed, at most ten times a
-    /// second; when it is not read, what comes next is the newest. It ends when gossip has ended by a defect.
+    /// The receiver yields the list of all other nodes whenever one of them changes, at most ten times a second. A slow
+    /// reader gets the newest list. The channel closes if gossip stops because of a bug.
     ///
     /// # Errors
-    /// [`GossipError`], with nothing left running.
+    /// Returns a [`GossipError`] and leaves no tasks running.
     pub async fn start(
         settings: GossipSettings,
         generation: UnixMillis,
@@ -169,7 +172,7 @@ impl Gossip {
         let sealer = Sealer::new(&settings.cluster, first_key, &me, random_bytes()?);
         let out = Outlet::new(socket, sealer, Arc::clone(&counters));
         let opener = Opener::new(&settings.cluster, &settings.keys);
-        let codec = Codec::new().map_err(|error| GossipError::Start(format!("no memory for zstd: {error}")))?;
+        let codec = Codec::new().map_err(|error| GossipError::Start(format!("cannot allocate the zstd context: {error}")))?;
         let (probes_in, probes) = mpsc::channel(PROBES_WAITING);
         let mut sealed = SealedSocket::new(out.clone(), me.clone(), opener, codec, probes_in);
         let in_1000 = settings.lose_in_1000.into();
@@ -198,12 +201,12 @@ impl Gossip {
         Ok((Self { handle, counters, added_seeds, round, listening, advertised, tasks }, peers))
     }
 
-    /// Where it listens, with the port that was free when 0 was asked for.
+    /// Returns the listening address, including the actual port if port 0 was requested.
     pub const fn listening(&self) -> SocketAddr {
         self.listening
     }
 
-    /// What the others are told.
+    /// Returns the address that is advertised to other nodes.
     pub const fn advertised(&self) -> SocketAddr {
         self.advertised
     }
@@ -212,18 +215,20 @@ impl Gossip {
         self.counters.snapshot()
     }
 
-    /// The live counters, for a reader that outlives this value.
+    /// Returns the live counters, which can outlive this value.
     pub fn counters(&self) -> Arc<GossipCounters> {
         Arc::clone(&self.counters)
     }
 
-    /// Addresses that may be peers, such as the registry's nodes. Each list replaces the one before.
+    /// Sets additional seed addresses, such as the nodes in the registry. Each call replaces the previous list.
     pub fn add_seeds(&self, seeds: Vec<SocketAddr>) {
         self.added_seeds.send_replace(seeds);
     }
 
+    /// Publishes one part of this node's report.
+    ///
     /// # Errors
-    /// [`GossipError::TooLong`].
+    /// Returns [`GossipError::TooLong`] if the value exceeds the size limit.
     pub async fn set(&self, report: OwnReport) -> Result<(), GossipError> {
         let (key, value) = match report {
             OwnReport::Facts(facts) => (publish::FACTS, Some(encode(&facts))),
@@ -251,8 +256,8 @@ impl Gossip {
         Ok(())
     }
 
-    /// All streams of this node. Those that find no room in their part of the report are there without some of their legs; their
-    /// number is returned and counted.
+    /// Publishes all of this node's streams. If a shard is too large, some of its streams are published without all
+    /// their legs. Returns the number of such streams.
     pub async fn set_streams(&self, streams: &[StreamReport]) -> usize {
         let (shards, not_whole) = publish::encode_streams(streams);
         self.counters.figures().streams_not_gossiped = not_whole as u64;
@@ -265,7 +270,7 @@ impl Gossip {
         not_whole
     }
 
-    /// Ends gossip as a stop of the agent does: the others find this node silent until it is back.
+    /// Stops gossip without announcing a departure. Other nodes see this node as unresponsive until it returns.
     pub async fn stop(mut self) {
         self.tasks.shutdown().await;
         let ended = self.handle.termination_watcher();
@@ -274,14 +279,15 @@ impl Gossip {
         }
     }
 
-    /// Gossips with some of the others at once: they know what was set last, and tell the rest, sooner than by waiting for
-    /// the next round. How many they are.
+    /// Gossips with several peers immediately, so that the latest values spread without waiting for the next round.
+    /// Returns the number of peers contacted.
     pub async fn tell(&self) -> usize {
         let peers: Vec<SocketAddr> = {
             let chitchat = self.handle.chitchat();
             let chitchat = chitchat.lock().await;
             let me = chitchat.self_chitchat_id();
-            // Those of whom chitchat is not sure come last, and all are at first: it takes some rounds to be.
+            // Prefer peers that chitchat considers live. For the first few rounds it considers none live, so fall back
+            // to the others.
             let live: HashSet<&ChitchatId> = chitchat.live_nodes().collect();
             let (sure, unsure): (Vec<_>, Vec<_>) =
                 chitchat.node_states().keys().filter(|id| *id != me).partition(|id| live.contains(id));
@@ -292,8 +298,8 @@ impl Gossip {
         peers.iter().take_while(|peer| self.handle.gossip(**peer).is_ok()).count()
     }
 
-    /// Waits until some of the others have what was set last, as far as this node can tell: each was sent, at the end of a
-    /// handshake, all that it lacked. False: not within [`STOP_TIMEOUT`], or there is nobody.
+    /// Waits until a few peers have been sent this node's latest values in a completed handshake. Returns false if
+    /// there are no peers, or after [`STOP_TIMEOUT`].
     pub async fn be_heard(&self) -> bool {
         let handshakes = || self.counters.handshakes.load(Relaxed);
         let before = handshakes();
@@ -316,12 +322,13 @@ impl Gossip {
         tokio::time::timeout(STOP_TIMEOUT, heard).await.unwrap_or(false)
     }
 
-    /// Leaves the fleet for good: the others drop this node from their lists without suspecting it first. Takes as long as
-    /// they need to hear of it.
+    /// Leaves the fleet permanently. Other nodes remove this node without suspecting it first. Waits until the
+    /// announcement has been sent.
     pub async fn leave(self) {
         self.handle.chitchat().lock().await.self_node_state().set(publish::LEFT, "");
         if !self.be_heard().await {
-            tracing::warn!("this node leaves, and perhaps nobody has heard that it does: they will find it silent");
+            tracing::warn!("could not confirm that other nodes received this node's departure; they may report it as \
+             unresponsive");
         }
         self.stop().await;
     }
@@ -335,11 +342,11 @@ impl std::fmt::Debug for Gossip {
 
 fn random_bytes<const N: usize>() -> Result<[u8; N], GossipError> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|error| GossipError::Start(format!("no random numbers: {error}")))?;
+    getrandom::fill(&mut bytes).map_err(|error| GossipError::Start(format!("cannot generate random numbers: {error}")))?;
     Ok(bytes)
 }
 
-/// chitchat compares: a value that is the same is not sent again. True: it is another.
+/// Sets or deletes a value and returns whether it changed. chitchat does not resend an unchanged value.
 fn set(state: &mut chitchat::NodeState, key: &str, value: Option<String>) -> bool {
     let before = state.max_version();
     match value {
@@ -359,18 +366,19 @@ fn chitchat_config(settings: &GossipSettings, me: &Sender) -> ChitchatConfig {
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: settings.phi,
-            // The prior of phi: left at its 5 s, a crash would be seen after 5 to 8 s whatever the interval is.
+            // This is the prior for phi. With the default of 5 s, a crash would take 5 to 8 s to detect regardless of
+            // the interval.
             initial_interval: settings.interval,
-            // The pause of a node that was silent and is back says nothing about its pace.
+            // Ignore long gaps when estimating a node's heartbeat rate, because they come from outages.
             max_interval: settings.interval * 10,
             dead_node_grace_period: settings.dead_node_grace,
             ..FailureDetectorConfig::default()
         },
-        // Tombstones are small and few (18 keys), and whoever misses one for as long as this is forgotten anyway.
+        // Tombstones are small and few (18 keys). A node that misses one for this long has been forgotten anyway.
         marked_for_deletion_grace_period: settings.dead_node_grace,
         catchup_callback: None,
-        // It filters chitchat's watch of live nodes and nothing else. Nobody watches that here, and it would copy the
-        // whole state of all nodes in every round in which one of them changed.
+        // This predicate only filters chitchat's watch channel of live nodes, which is unused here. Without the filter,
+        // chitchat would copy the state of all nodes in every round that changes any of them.
         extra_liveness_predicate: Some(Box::new(|_| false)),
     }
 }

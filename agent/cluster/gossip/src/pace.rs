@@ -1,22 +1,24 @@
-//! How much a node gossips: pure, on a count of looks.
+//! Decides how many gossip handshakes to skip. It does no I/O and measures time in polls.
 //!
-//! chitchat begins three handshakes in each round, which is most of what an agent costs. A large fleet does with half of them, and
-//! where nothing is new but figures it *rests*, with a ninth. Heartbeats are seconds old then, so each node pings the
-//! next one by name instead: of any nodes that fail, one is the next of a node that has not. Its doubt wakes all, as news does.
+//! chitchat starts three handshakes per round, which accounts for most of an agent's CPU usage. A large fleet sends
+//! only half of them. When nothing but metrics changes, it goes *idle* and sends one in nine. Heartbeats are then
+//! seconds old, so each node instead pings the next node in name order. Among any set of failed nodes, one follows a
+//! live node, whose probe requests then wake the fleet just as an update does.
 
-/// So many live peers make a fleet large.
+/// A fleet with at least this many live peers is large.
 const LARGE: usize = 16;
 
-/// In quiet times, of which one is 0.4 s. After so many without news it rests.
+/// The number of quiet periods (0.4 s each) without updates after which the node goes idle.
 const RESTS_AFTER: u32 = 5;
-/// For so long after a rest no handshake is left out: the others are slow to ask.
+/// The number of quiet periods after waking in which no handshake is skipped, because idle peers are slow to ask for
+/// updates.
 const HASTE: u32 = 1;
-/// For so long after a rest heartbeats of before still arrive.
+/// The number of quiet periods after waking in which delayed heartbeats may still arrive.
 const OLD_HEARTBEATS: u32 = 3;
 
 #[derive(Debug)]
 pub struct Pace {
-    /// Looks in a quiet time.
+    /// The number of polls in one quiet period.
     quiet: u32,
     is_large: bool,
     since_news: u32,
@@ -40,7 +42,8 @@ impl Pace {
         self.since_news = 0;
     }
 
-    /// A live node is doubted, here or by another. If none was lately the others may have rested, whatever kept this node awake.
+    /// Records that some node has requested indirect probes of a live node. If this is the first such request in a
+    /// while, other nodes may have been idle even if this node was not.
     pub const fn doubt(&mut self) {
         if self.is_large && self.since_doubt >= RESTS_AFTER * self.quiet {
             self.since_rest = 0;
@@ -52,12 +55,12 @@ impl Pace {
         self.is_large && self.since_news >= RESTS_AFTER * self.quiet
     }
 
-    /// A heartbeat that rises now says little of whether its node still lives.
+    /// Whether newly received heartbeats may be too old to prove that their node is still alive.
     pub const fn are_heartbeats_old(&self) -> bool {
         self.since_rest < OLD_HEARTBEATS * self.quiet
     }
 
-    /// Handshakes that are left out after each one that is begun.
+    /// Returns how many handshakes to skip for each one that is sent.
     pub const fn left_out(&self) -> u64 {
         if self.rests() {
             8
@@ -88,7 +91,7 @@ mod tests {
         pace.wake();
         assert_eq!(left_out(&mut pace, 29, 6), [0, 0, 0, 1, 1, 1]);
         pace.wake();
-        assert_eq!(left_out(&mut pace, 29, 2), [1, 1], "news all the time is no reason for haste");
+        assert_eq!(left_out(&mut pace, 29, 2), [1, 1], "continuous updates do not trigger a catch-up");
     }
 
     #[test]

@@ -1,10 +1,9 @@
-//! What chitchat knows of the other nodes, as [`Peer`]s.
+//! Converts chitchat's state for the other nodes into [`Peer`]s. The state is polled ten times a second, and only keys
+//! whose version changed are parsed again.
 //!
-//! The view is looked at ten times a second. Only keys whose version changed are parsed again.
-//!
-//! Who is silent is decided by the [`Detector`], and not by chitchat's phi: that is the age of the last heartbeat over
-//! the mean interval between them, and a threshold which loss or a busy machine does not reach by chance is reached too
-//! late after a crash. phi says only whom chitchat gossips with.
+//! The [`Detector`] decides liveness, not chitchat's phi. Phi is the age of the last heartbeat divided by the mean
+//! interval, and any threshold high enough to tolerate packet loss and busy machines detects crashes too late. Phi only
+//! selects chitchat's gossip partners.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,16 +20,16 @@ use super::detector::{Detector, Heard};
 use super::probe::{Received, Subject};
 use super::publish::{CAMERAS, CONTROLS, DECISIONS, DRAIN, FACTS, LEFT, LOAD, MOVES, PLAN, SETTINGS, STREAMS, TERMS};
 
-/// A run of this node whose heartbeat stands still for so many looks (5 s) is over.
+/// Another run of this node has ended if its heartbeat does not advance for this many polls (5 s).
 const OVER: u64 = 50;
 
-/// What a look found.
+/// The most important change that a poll found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
     None,
-    /// Only figures: of a load report, or the rates of streams.
+    /// Only routine metrics changed, such as a load report or stream bitrates.
     Figures,
-    /// Somebody came, went, fell silent, or changed state, streams, facts or drain.
+    /// A node joined, left or stopped responding, or its state, streams, facts or drain changed.
     Matters,
 }
 
@@ -40,26 +39,28 @@ pub struct View {
     looks: u64,
     counters: Arc<GossipCounters>,
     warned_of_clock: bool,
-    /// Generation and heartbeat of the latest start of this node that others know of, and since which look they are the same.
+    /// The generation and heartbeat of the newest other run of this node that peers know, and the poll since which they
+    /// have not changed.
     later: Option<((u64, u64), u64)>,
 }
 
-/// One peer: the decoded values, each with the version it was parsed at.
+/// One peer's parsed values, each with the version at which it was parsed.
 struct ParsedPeer {
     id: ChitchatId,
-    /// The number of the look.
+    /// The poll in which the peer was last seen.
     seen_at: u64,
     version: (u64, u64),
     left: bool,
-    /// By key; 0 for one that is not there.
+    /// The parsed version of each key, or 0 if the key is absent.
     versions: BTreeMap<&'static str, u64>,
-    /// Whether it is alive is for the detector to say. Its streams are all shards, joined anew when one of them changed.
+    /// The parsed state. The detector supplies `alive`, and `streams` is rebuilt from `shards` whenever a shard
+    /// changes.
     peer: Peer,
     controls: Option<Arc<[Control]>>,
     shards: [Option<Vec<StreamReport>>; STREAM_SHARDS as usize],
 }
 
-/// One reading of a peer's values.
+/// The context for parsing one peer's values.
 struct Reading<'a> {
     node: &'a NodeId,
     state: &'a NodeState,
@@ -68,22 +69,23 @@ struct Reading<'a> {
 }
 
 impl View {
-    /// `random` makes the numbers that answers to this node must bear.
+    /// Creates an empty view. `random` seeds the nonces that probe responses must echo.
     pub fn new(me: NodeId, my_generation: u64, round: Duration, random: u64, counters: Arc<GossipCounters>) -> Self {
         let detector = Detector::new(Subject { node: me, generation: my_generation }, round, random);
         Self { detector, known: BTreeMap::new(), looks: 0, counters, warned_of_clock: false, later: None }
     }
 
-    /// Takes in what changed since the last look, which was so long ago.
+    /// Reads what has changed in chitchat's state. `since_last` is the time since the previous poll.
     pub fn look(&mut self, chitchat: &Chitchat, since_last: Duration) -> Change {
         self.detector.begin_look(since_last);
         self.looks += 1;
         let me = chitchat.self_chitchat_id();
-        // Asked only between two starts of one node, which is seldom.
+        // This linear search runs only for nodes with several generations, which is rare.
         let lives = |id: &ChitchatId| chitchat.live_nodes().any(|live| live == id);
         let mut change = Change::None;
         let mut states = chitchat.node_states().iter().peekable();
-        // Ordered by node, then generation: of several generations the newest counts, or the newest that is alive.
+        // States are sorted by node and then by generation. Use the newest live generation, or the newest if none is
+        // alive.
         let mut best: Option<(&ChitchatId, &NodeState)> = None;
         while let Some((id, state)) = states.next() {
             if id.node_id == me.node_id {
@@ -116,13 +118,13 @@ impl View {
         change
     }
 
-    /// All peers that have not left, in order of their ids.
+    /// Returns all peers that have not left, sorted by ID.
     pub fn peers(&self) -> Vec<Peer> {
         let staying = self.known.iter().filter(|(_, known)| !known.left);
         staying.map(|(node, known)| Peer { alive: self.detector.is_alive(node), ..known.peer.clone() }).collect()
     }
 
-    /// Takes in what another asks, or answers.
+    /// Handles a probe message from another node.
     pub fn receive(&mut self, received: Received) -> Change {
         if self.detector.receive(received) { Change::Matters } else { Change::None }
     }
@@ -149,8 +151,9 @@ impl View {
         if self.detector.see(node, heard) { Change::Matters } else { change }
     }
 
-    /// The others refuse what this node says once they have heard a later start of it. At another address that is another machine with
-    /// the same id. At this one it was this agent, before its clock was set back or its state folder lost: it is to start anew.
+    /// Detects that peers know a higher generation of this node, which makes them reject its messages. If that
+    /// generation has a different address, another machine has the same ID. If it has the same address, it was this
+    /// agent before its clock was set back or its state directory was lost, and the agent must restart.
     fn check_my_generation(&mut self, mine: &ChitchatId, heartbeat: u64, me: &ChitchatId) {
         if mine.generation_id <= me.generation_id {
             return;
@@ -160,9 +163,9 @@ impl View {
                 tracing::error!(
                     node = %me.node_id,
                     address = %mine.gossip_advertise_addr,
-                    "the fleet knows a later start of this node and does not hear this one: either another machine has the \
-                     same node id (give each its own), or this one had another address, and its clock was set back \
-                     (correct it and start the agent again)"
+                    "other nodes ignore this agent because they know a newer run with the same node ID; if \
+                     another machine has this ID, give each a unique ID; if this machine changed its \
+                     address and its clock was set back, correct the clock and restart the agent"
                 );
             }
             return;
@@ -171,7 +174,7 @@ impl View {
         match self.later {
             Some((seen, since)) if seen == now => {
                 if self.looks - since >= OVER {
-                    // It is told once.
+                    // Only the first call sets the value.
                     _ = self.counters.later_start.set(mine.generation_id);
                 }
             }
@@ -222,15 +225,15 @@ impl ParsedPeer {
     }
 }
 
-/// The rate of some camera changes all the time.
+/// Strips the bitrate value from a stream report, because some camera's bitrate changes all the time.
 fn without_rate(stream: &StreamReport) -> (StreamReport, bool) {
     (StreamReport { bitrate: None, ..stream.clone() }, stream.bitrate.is_some())
 }
 
 impl Reading<'_> {
-    /// Parses the value if its version is new; true when it was, and there is or was one.
+    /// Parses the value if its version has changed. Returns true if it has, unless the value was and remains absent.
     fn update<T: DeserializeOwned>(&mut self, key: &'static str, known: &mut Option<T>) -> bool {
-        // Deleted keys keep a version until they are forgotten, which then shows as version 0.
+        // A deleted key keeps its version until it is garbage-collected, and then has version 0.
         let found = self.state.get_versioned(key);
         let version = found.map_or(0, |value| value.version);
         if std::mem::replace(self.versions.entry(key).or_default(), version) == version {
@@ -238,7 +241,7 @@ impl Reading<'_> {
         }
         let unreadable = |error: &serde_json::Error| {
             self.counters.figures().unreadable_values += 1;
-            tracing::debug!(node = %self.node, key, %error, "a peer's report cannot be read");
+            tracing::debug!(node = %self.node, key, %error, "cannot parse a peer's report");
         };
         let found = found.filter(|value| !value.is_deleted());
         let new = found.and_then(|value| serde_json::from_str(&value.value).inspect_err(unreadable).ok());

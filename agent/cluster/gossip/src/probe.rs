@@ -1,15 +1,15 @@
-//! Questions about who is there, beside gossip and through the same socket: sealed like everything else, each in one
-//! datagram of its own kind (a message of no parts, which gossip itself never sends).
+//! The failure detector's probe messages. They share the gossip socket and encryption. Each probe is a single datagram
+//! with a fragment count of 0, which gossip messages never use.
 
 use mtxfleet_wire::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::seal::Sender;
 
-/// Ties an answer to its question, so that a recorded answer proves nothing.
+/// Matches a response to its request, so that a replayed response proves nothing.
 pub type Nonce = u64;
 
-/// Which start of a node.
+/// Identifies one run of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subject {
     pub node: NodeId,
@@ -19,19 +19,19 @@ pub struct Subject {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Probe {
-    /// Are you `node`, and there?
+    /// Asks `node` to confirm that it is alive.
     Ping { nonce: Nonce, node: NodeId },
-    /// The answer to a ping.
+    /// The response to a ping.
     Pong { nonce: Nonce },
-    /// `about` does not answer me: ask it, and tell me if it answers you.
+    /// Asks the receiver to ping `about`, which is not responding to the sender, and to report a response.
     Doubt { nonce: Nonce, about: Subject },
-    /// The answer to a doubt: it answered here.
+    /// The response to a ping request. It reports that `node` responded to the sender.
     Vouch { nonce: Nonce, node: NodeId },
-    /// `about` answered neither me nor those whom I asked.
+    /// Reports that `about` responded to neither the sender nor its helpers.
     Silent { about: Subject },
 }
 
-/// A question or answer, and who sent it.
+/// A received probe and its sender.
 #[derive(Debug, Clone)]
 pub struct Received {
     pub from: Sender,

@@ -1,4 +1,4 @@
-//! This node's own report as gossip values.
+//! Defines the gossip keys, and encodes this node's report as values that fit the gossip size limit.
 
 use mtxfleet_wire::{MAX_GOSSIP_VALUE, STREAM_SHARDS, StreamReport, stream_shard};
 use serde::Serialize;
@@ -6,7 +6,7 @@ use serde::Serialize;
 pub const FACTS: &str = "facts";
 pub const LOAD: &str = "load";
 pub const DRAIN: &str = "drain";
-/// As `drain`, of cameras that a node hands over while it stays in service.
+/// The key for cameras that a node hands over while it stays in service. Its value has the same format as `drain`.
 pub const MOVES: &str = "moves";
 pub const TERMS: &str = "terms";
 pub const PLAN: &str = "plan";
@@ -14,9 +14,9 @@ pub const DECISIONS: &str = "decisions";
 pub const CONTROLS: &str = "controls";
 pub const CAMERAS: &str = "cameras";
 pub const SETTINGS: &str = "settings";
-/// Says that the node has left the fleet for good; its value means nothing.
+/// The presence of this key means that the node has left the fleet permanently. Its value is ignored.
 pub const LEFT: &str = "left";
-/// By shard number.
+/// The keys of the stream shards, indexed by shard number.
 pub const STREAMS: [&str; STREAM_SHARDS as usize] = [
     "streams/0",
     "streams/1",
@@ -36,20 +36,23 @@ pub const STREAMS: [&str; STREAM_SHARDS as usize] = [
     "streams/f",
 ];
 
-/// A value longer than [`MAX_GOSSIP_VALUE`]: its length in bytes.
+/// The error for a value that exceeds [`MAX_GOSSIP_VALUE`]. It holds the value's length in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooLong(pub usize);
 
+/// Serializes a gossip value as JSON.
+///
 /// # Errors
-/// [`TooLong`].
+/// Returns [`TooLong`] if the result exceeds the size limit.
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<String, TooLong> {
-    // The wire types hold nothing that JSON cannot say; a length of 0 would show it.
+    // The wire types always serialize. If one ever fails, the error reports a length of 0.
     let text = serde_json::to_string(value).map_err(|_| TooLong(0))?;
     if text.len() > MAX_GOSSIP_VALUE { Err(TooLong(text.len())) } else { Ok(text) }
 }
 
-/// The values of the `streams/` keys, `None` for one without streams, and how many streams found no room for all of them. Every
-/// stream comes before any of their legs, and those owned first, since the other nodes look for them here.
+/// Encodes the value of each `streams/` key, or `None` for an empty shard. Also returns the number of streams that were
+/// truncated or omitted. Streams take priority over legs, and owned streams come first because other nodes use them to
+/// find the owner.
 pub fn encode_streams(streams: &[StreamReport]) -> ([Option<String>; STREAM_SHARDS as usize], usize) {
     let mut sorted: Vec<&StreamReport> = streams.iter().collect();
     sorted.sort_by(|a, b| (!a.owned, &a.name).cmp(&(!b.owned, &b.name)));
@@ -73,9 +76,9 @@ fn encode_shard(streams: &[&StreamReport]) -> (Option<String>, usize) {
     if let Ok(whole) = encode(streams) {
         return (Some(whole), 0);
     }
-    // With a comma or bracket before each item; the last bracket stands for itself.
+    // Each item is preceded by a comma or the opening bracket. One more byte is reserved for the closing bracket.
     let length = |text: Result<String, TooLong>| text.map_or(usize::MAX, |text| text.len() + 1);
-    // Legs of a stream stand in `"legs":[],`.
+    // Reserve space for the surrounding `"legs":[],`.
     let with_legs = |length: usize| length.saturating_add(10);
     let mut free = MAX_GOSSIP_VALUE - 1;
     let mut take = |length: usize| {
@@ -150,7 +153,7 @@ mod tests {
 
     #[test]
     fn what_does_not_fit_is_counted_and_costs_legs_and_no_stream() {
-        // Some 100 bytes a leg: 300 legs are half a shard.
+        // A leg takes about 100 bytes, so 300 legs fill half a shard.
         let mut streams: Vec<_> = (0..120).map(|n| stream(format!("a{n}"), false, 300)).collect();
         streams.extend((0..16).map(|n| stream(format!("z{n}"), true, 1)));
         let (shards, not_whole) = encode_streams(&streams);
@@ -159,7 +162,7 @@ mod tests {
             assert!(value.len() <= MAX_GOSSIP_VALUE);
             kept.extend(serde_json::from_str::<Vec<StreamReport>>(value).unwrap());
         }
-        assert_eq!(kept.len(), streams.len(), "each is there, if not with all of its legs");
+        assert_eq!(kept.len(), streams.len(), "every stream is present, although some lose legs");
         assert_eq!(not_whole, kept.iter().filter(|stream| !stream.owned && stream.legs.len() < 300).count());
         assert!(not_whole > 0 && kept.iter().filter(|stream| stream.owned).all(|stream| stream.legs.len() == 1));
     }
@@ -182,7 +185,7 @@ mod tests {
         assert_eq!(told.iter().filter(|stream| stream.owned).count(), 4_000);
     }
 
-    /// A worker's id may have 128 characters, and a leg's 64.
+    /// Uses the longest allowed IDs, which are 128 characters for a worker and 64 for a leg.
     #[test]
     fn a_stream_with_hundreds_of_readers_stays() {
         let mut popular = stream("gate".to_owned(), true, 350);

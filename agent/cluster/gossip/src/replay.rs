@@ -1,23 +1,24 @@
-//! Which datagrams of one sender were seen before (RFC 6479's idea: a window below the highest counter).
+//! Detects replayed datagrams from one sender. It remembers the counters in a window below the highest counter seen, as
+//! in RFC 6479.
 
 use std::collections::BTreeSet;
 
-/// Counters this far below the highest one seen are refused unseen. A node sends some 50 datagrams a second to all of
-/// its peers together (more while a newcomer learns), so this is seconds of reordering.
+/// Counters at least this far below the highest one are rejected. A node sends about 50 datagrams a second in total,
+/// and more while a new node syncs, so the window tolerates seconds of reordering.
 pub const WINDOW: u64 = 1024;
 
-/// The counters within the window that were seen of one start of one sender. It counts for all its peers together, so the larger
-/// the fleet, the fewer they are.
+/// The counters seen within the window for one run of one sender. A sender uses one counter for all its peers, so the
+/// set gets sparser as the fleet grows.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow(BTreeSet<u64>);
 
 impl ReplayWindow {
-    /// The first counter is accepted whatever it is.
+    /// Creates a window from the first counter seen, which is always accepted.
     pub fn starting_with(counter: u64) -> Self {
         Self([counter].into())
     }
 
-    /// True for a counter not seen before and not too old; it counts as seen from then on.
+    /// Records `counter` and returns true if it is new and not too old.
     pub fn accept(&mut self, counter: u64) -> bool {
         let highest = self.0.last().map_or(counter, |highest| counter.max(*highest));
         let is_too_old = |counter: &u64| highest - counter >= WINDOW;
@@ -51,7 +52,7 @@ mod tests {
     fn the_window_has_exactly_its_width() {
         let mut window = ReplayWindow::starting_with(0);
         assert!(window.accept(WINDOW));
-        assert!(!window.accept(0), "as far below as the window is wide");
+        assert!(!window.accept(0), "exactly one window below the highest counter");
         assert!(window.accept(1));
     }
 

@@ -1,4 +1,4 @@
-//! Who the peers are, told to the node.
+//! The task that polls chitchat, runs the failure detector and sends the list of peers to the node's event loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use super::peers::{Change, View};
 use super::probe::Received;
 use super::sealed_transport::Outlet;
 
-/// Load figures are new every second on every node, so they wait for each other this long before a new list of peers
-/// is made of them.
+/// The minimum interval between peer lists when only metrics changed. Every node updates its load each second, so these
+/// changes are batched.
 const FIGURES_EVERY: Duration = Duration::from_secs(1);
-/// While somebody has fallen silent, whoever keeps time over it is woken this often.
+/// The interval between peer lists while a peer has recently failed, so that the node can declare it dead on time.
 const WATCHED_EVERY: Duration = Duration::from_millis(250);
 
-/// Looks at chitchat's state, asks those that are silent, and sends the peers on when they changed.
+/// Polls chitchat's state, probes unresponsive peers, and sends the peer list to `to_node` whenever it changes.
 pub(super) async fn report_peers(
     handle: Arc<ChitchatHandle>,
     mut view: View,
@@ -41,7 +41,7 @@ pub(super) async fn report_peers(
                 _ = looks.tick() => {
                     let since_last = looked.elapsed();
                     looked = Instant::now();
-                    // What was answered before a look counts in it.
+                    // Handle queued responses first, so that they count in this poll.
                     let mut change = Change::None;
                     for _ in 0..PROBES_WAITING {
                         let Ok(received) = probes.try_recv() else { break };
@@ -78,10 +78,10 @@ pub(super) async fn report_peers(
     };
     tokio::select! {
         () = report => {}
-        // Whoever takes the peers sees that none come any more.
+        // Returning drops `to_node`, which tells the receiver that gossip has stopped.
         result = ended => match result {
-            Ok(()) => tracing::error!("gossip has ended by itself, which is a defect"),
-            Err(error) => tracing::error!(%error, "gossip has ended"),
+            Ok(()) => tracing::error!("gossip stopped unexpectedly; this is a bug"),
+            Err(error) => tracing::error!(%error, "gossip stopped with an error"),
         },
     }
 }

@@ -1,20 +1,20 @@
-//! One datagram, sealed.
+//! Encrypts and authenticates gossip datagrams. A datagram has this layout, with field sizes in bytes:
 //!
 //! ```text
-//! in the clear   version (1)  cluster tag (4)  nonce: random of this start (16), counter (8)
-//! sealed         node id (1 + n)  address (1 + 4 or 16, 2)  generation (8)  part (2)  parts (2)  raw length (4)  body
-//! in the clear   Poly1305 tag (16)
+//! plaintext      version (1)  cluster tag (4)  nonce: random per run (16), counter (8)
+//! encrypted      node id (1 + n)  address (1 + 4 or 16, 2)  generation (8)  part (2)  parts (2)  raw length (4)  body
+//! plaintext      Poly1305 tag (16)
 //! ```
 //!
-//! XChaCha20-Poly1305 with a key derived from the cluster key and the cluster's name; the clear part before the nonce
-//! and the whole name are associated data. So a datagram opens only with the key *and* in the cluster it was made for.
-//! The cluster tag, four bytes of a hash, protects nothing: it lets a datagram of a neighbouring cluster be counted as
-//! what it is. Nothing behind the nonce is read before it is authenticated.
+//! The cipher is XChaCha20-Poly1305, with a key derived from the cluster key and the cluster name. The version, the
+//! cluster tag and the cluster name are associated data, so decryption requires both the right key and the right
+//! cluster. The cluster tag is four bytes of a hash and provides no security. It only lets datagrams from another
+//! cluster be counted separately. Nothing after the nonce is parsed before it is authenticated.
 //!
-//! A nonce never comes twice under one key: 128 random bits drawn at each start, then a counter.
+//! A nonce is never reused, because it consists of 128 random bits chosen at each start followed by a counter.
 //!
-//! Limits: a datagram is not bound to its receiver, so one recorded on the way to A can be replayed, once, to B; what
-//! it says is then old, and chitchat's versions and heartbeats only move forward.
+//! A datagram is not bound to its receiver, so a datagram sent to node A can be replayed once to node B. This is
+//! harmless, because its content is old and chitchat's versions and heartbeats only move forward.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -28,43 +28,45 @@ use sha2::{Digest, Sha256};
 
 use super::counters::Refusal;
 
-/// Longest datagram sent or taken, in bytes of UDP payload: fits the smallest MTU of IPv6 (1,280) with room for a
-/// tunnel, as QUIC's does (RFC 9000, section 14).
+/// The maximum UDP payload, in bytes. It fits the minimum IPv6 MTU of 1,280 bytes with room for a tunnel, and matches
+/// QUIC's minimum (RFC 9000, section 14).
 pub const MAX_DATAGRAM: usize = 1_200;
 
 const VERSION: u8 = 1;
 const CLEAR: usize = 1 + 4;
-/// Version, cluster tag, nonce, the shortest sealed header (1-byte node id, IPv4), an empty body, and the tag.
+/// The size of the version, the cluster tag, the nonce, the shortest encrypted header (a 1-byte node ID and IPv4), an
+/// empty body and the authentication tag.
 const MIN_DATAGRAM: usize = CLEAR + NONCE + 2 + 7 + 8 + 8 + TAG;
 
-/// Who sent a datagram. It is what the sender, who holds the key, says of itself.
+/// The sender of a datagram, as stated in the authenticated header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sender {
     pub node: NodeId,
-    /// Where it is reached.
+    /// The sender's advertised address.
     pub address: SocketAddr,
-    /// Start time in milliseconds, higher at each start.
+    /// The sender's start time in milliseconds, which increases with each start.
     pub generation: u64,
 }
 
-/// Which piece of a message a datagram is.
+/// The position of a datagram within its message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Part {
-    /// Of this sender's start; parts of a message have successive counters.
+    /// The sender's datagram counter for this run. The fragments of a message have consecutive counters.
     pub counter: u64,
     pub index: u16,
     pub count: u16,
-    /// Length of the message when decompressed; 0 when it is not compressed.
+    /// The message's uncompressed length, or 0 if it is not compressed.
     pub raw_length: u32,
 }
 
 impl Part {
-    /// Whether the datagram is no part of any message of gossip, but a [`super::probe::Probe`].
+    /// Whether the datagram is a [`super::probe::Probe`] and not a fragment of a gossip message.
     pub const fn is_probe(&self) -> bool {
         self.count == 0
     }
 
-    /// The counter of the message's first part, which names the message. `None` when the numbers contradict each other.
+    /// Returns the counter of the message's first fragment, which identifies the message. Returns `None` if the fields
+    /// are inconsistent.
     pub fn message(&self) -> Option<u64> {
         if self.index >= self.count {
             return None;
@@ -73,7 +75,7 @@ impl Part {
     }
 }
 
-/// Seals for one cluster, as one sender. Clones share the counter, so that no nonce comes twice.
+/// Encrypts datagrams from one sender in one cluster. Clones share the counter, so that no nonce is reused.
 #[derive(Clone)]
 pub struct Sealer {
     cipher: Cipher,
@@ -84,7 +86,7 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// `random` must be drawn anew at each start from the operating system's generator.
+    /// Creates a sealer. `random` must be freshly drawn from the operating system's generator on each start.
     #[must_use]
     pub fn new(cluster: &ClusterName, key: &[u8; 32], sender: &Sender, random: [u8; 16]) -> Self {
         let mut nonce = [0; NONCE];
@@ -98,17 +100,17 @@ impl Sealer {
         }
     }
 
-    /// Bytes of body that fit into one datagram.
+    /// Returns the number of body bytes that fit in one datagram.
     pub fn max_body(&self) -> usize {
         MAX_DATAGRAM - CLEAR - NONCE - self.sender.len() - 8 - TAG
     }
 
-    /// Takes `count` successive counters; the first is returned.
+    /// Reserves `count` consecutive counters and returns the first.
     pub fn take_counters(&self, count: u16) -> u64 {
         self.next_counter.fetch_add(count.into(), Relaxed)
     }
 
-    /// Writes the sealed datagram over `out`. `body` must not be longer than [`Sealer::max_body`].
+    /// Replaces the contents of `out` with the encrypted datagram. `body` must not be longer than [`Sealer::max_body`].
     pub fn seal(&mut self, part: Part, body: &[u8], out: &mut Vec<u8>) {
         debug_assert!(body.len() <= self.max_body());
         self.nonce[16..].copy_from_slice(&part.counter.to_be_bytes());
@@ -125,19 +127,19 @@ impl Sealer {
     }
 }
 
-/// Opens what members of one cluster sealed, with any of the keys in use.
+/// Decrypts datagrams from the members of one cluster, using any of the configured keys.
 pub struct Opener {
     ciphers: Vec<Cipher>,
     cluster: ClusterBinding,
 }
 
-/// A datagram that a member made.
+/// An authenticated and decrypted datagram.
 #[derive(Debug)]
 pub struct Opened<'a> {
     pub sender: Sender,
     pub part: Part,
     pub body: &'a [u8],
-    /// Which of the keys opened it: 0 is the one this node seals with.
+    /// The index of the key that decrypted the datagram. Key 0 is the one that this node encrypts with.
     pub key: usize,
 }
 
@@ -147,11 +149,12 @@ impl Opener {
         Self { ciphers: keys.iter().map(|key| cipher(cluster, key)).collect(), cluster: ClusterBinding::new(cluster) }
     }
 
-    /// Opens `datagram` in place; afterwards its bytes are of no use but for the answer.
+    /// Authenticates and decrypts `datagram` in place.
     ///
     /// # Errors
-    /// [`Refusal::Truncated`], [`Refusal::Oversize`], [`Refusal::OtherCluster`] and [`Refusal::Forged`] without the
-    /// sealed part having been read; [`Refusal::Unreadable`] when a member sealed something odd.
+    /// Returns [`RejectReason::Truncated`], [`RejectReason::Oversize`], [`RejectReason::OtherCluster`] or
+    /// [`RejectReason::Forged`] without parsing the encrypted part. Returns [`RejectReason::Unreadable`] if the
+    /// datagram is authentic but its header is malformed.
     pub fn open<'a>(&self, datagram: &'a mut [u8]) -> Result<Opened<'a>, Refusal> {
         if datagram.len() > MAX_DATAGRAM {
             return Err(Refusal::Oversize);
@@ -165,7 +168,7 @@ impl Opener {
         }
         let (nonce, rest) = rest.split_first_chunk_mut::<NONCE>().ok_or(Refusal::Truncated)?;
         let (sealed, tag) = rest.split_last_chunk_mut::<TAG>().ok_or(Refusal::Truncated)?;
-        // The cipher checks the tag before it decrypts, so a key that does not fit leaves the bytes as they were.
+        // The cipher verifies the tag before decrypting, so trying a wrong key leaves the bytes unchanged.
         let key = self
             .ciphers
             .iter()
@@ -177,7 +180,7 @@ impl Opener {
     }
 }
 
-/// What ties a datagram to its cluster.
+/// The plaintext prefix and the associated data that bind a datagram to its cluster.
 #[derive(Clone)]
 struct ClusterBinding {
     clear: [u8; CLEAR],
@@ -195,7 +198,7 @@ impl ClusterBinding {
     }
 }
 
-/// The cluster key serves more than gossip, so gossip has a key of its own made from it.
+/// Derives the gossip cipher from the cluster key. Gossip needs its own key because the cluster key has other uses too.
 fn cipher(cluster: &ClusterName, cluster_key: &[u8; 32]) -> Cipher {
     let mut mac = <Hmac<Sha256> as hmac::KeyInit>::new_from_slice(cluster_key).expect("HMAC takes keys of any length");
     mac.update(b"mtxfleet gossip datagrams v1\0");

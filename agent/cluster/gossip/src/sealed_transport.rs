@@ -1,8 +1,9 @@
-//! chitchat's transport: messages out are encoded, split, sealed and sent; datagrams in are opened, checked against
-//! replay, put together and decoded, in this order. A probe is answered here, or handed on to whoever looks at peers.
+//! The chitchat transport. Outgoing messages are encoded, fragmented, encrypted and sent. Incoming datagrams are
+//! decrypted, checked for replay, reassembled and decoded. Pings are answered here, and other probes go to the failure
+//! detector.
 //!
-//! Architecture invariant: nothing here ends the gossip loop. chitchat stops for ever at the first error that `recv`
-//! returns, so there is none: what is bad is counted and passed over.
+//! Architecture invariant: this transport never stops the gossip loop. chitchat stops permanently on the first error
+//! from `recv`, so invalid input is counted and skipped instead.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,21 +25,22 @@ use super::fragments::Senders;
 use super::probe::{Probe, Received};
 use super::seal::{MAX_DATAGRAM, Opener, Part, Sealer, Sender};
 
-/// After an error of the socket itself (out of memory, say), so that one that stays does not spin.
+/// The delay after a socket error, such as running out of memory. It keeps a persistent error from causing a busy loop.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 
-/// Hands its one socket, bound before, to chitchat.
+/// A transport that gives chitchat one socket that is already bound.
 pub struct SealedTransport(pub Mutex<Option<SealedSocket>>);
 
 #[async_trait]
 impl Transport for SealedTransport {
     async fn open(&self, _listen: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let socket = self.0.lock().ok().and_then(|mut socket| socket.take());
-        Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("the gossip socket was opened before"))?))
+        Ok(Box::new(socket.ok_or_else(|| anyhow::anyhow!("the gossip socket is already open"))?))
     }
 }
 
-/// Seals, sends from gossip's one socket, and counts. Probes leave by a clone, and so take the way that gossip takes.
+/// Encrypts, sends and counts datagrams on the gossip socket. Probes are sent through a clone, so they take the same
+/// network path as gossip.
 #[derive(Clone)]
 pub struct Outlet {
     socket: Arc<UdpSocket>,
@@ -52,9 +54,9 @@ impl Outlet {
         Self { socket: Arc::new(socket), sealer, counters, datagram: Vec::new() }
     }
 
-    /// At once or not at all: one that was not sent is asked again, like one that was lost.
+    /// Sends a probe without blocking. A probe that cannot be sent is treated as lost and retried by the detector.
     pub fn probe(&mut self, to: SocketAddr, probe: &Probe) {
-        // The wire type holds nothing that JSON cannot say, and a node id is 128 bytes at most.
+        // A probe always serializes, and it fits in one datagram because a node ID has at most 128 bytes.
         let Ok(body) = serde_json::to_vec(probe) else { return };
         let part = Part { counter: self.sealer.take_counters(1), index: 0, count: 0, raw_length: 0 };
         self.sealer.seal(part, &body, &mut self.datagram);
@@ -63,7 +65,7 @@ impl Outlet {
         }
     }
 
-    /// In as many datagrams as it takes, until one is not sent. `raw_length` as in [`Part`].
+    /// Sends a message as one or more datagrams, and stops at the first failure. `raw_length` is described in [`Part`].
     async fn message(&mut self, to: SocketAddr, bytes: &[u8], raw_length: u32) {
         let bodies = bytes.chunks(self.sealer.max_body());
         let Ok(count) = u16::try_from(bodies.len()) else {
@@ -80,7 +82,7 @@ impl Outlet {
         }
     }
 
-    /// Whether it was sent.
+    /// Updates the send counters and returns whether the datagram was sent.
     fn count(&self, to: SocketAddr, sent: io::Result<usize>) -> bool {
         match &sent {
             Ok(length) => {
@@ -90,14 +92,14 @@ impl Outlet {
             }
             Err(error) => {
                 self.counters.figures().send_failures += 1;
-                tracing::debug!(%to, %error, "gossip datagram not sent");
+                tracing::debug!(%to, %error, "cannot send a gossip datagram");
             }
         }
         sent.is_ok()
     }
 }
 
-/// Datagrams that are thrown away on arrival, for tests and benches.
+/// Drops a fraction of received datagrams, for tests and benchmarks.
 pub struct SimulatedLoss {
     pub in_1000: u64,
     pub random: Random,
@@ -111,16 +113,16 @@ pub struct SealedSocket {
     codec: Codec,
     probes: mpsc::Sender<Received>,
     pub loss: Option<SimulatedLoss>,
-    /// Handshakes of rounds, sent or not.
+    /// The number of regular handshakes that chitchat has started, including skipped ones.
     begun: u64,
     counters: Arc<GossipCounters>,
     inbound: Box<[u8]>,
 }
 
 impl SealedSocket {
-    /// `probes` gets what others ask and answer; what finds no room there is as good as lost on the way.
+    /// Creates the socket. Received probes go to `probes`, and are dropped if that channel is full.
     pub fn new(out: Outlet, me: Sender, opener: Opener, codec: Codec, probes: mpsc::Sender<Received>) -> Self {
-        // One byte more than is ever sent tells an oversize datagram from one of full size.
+        // The extra byte distinguishes an oversize datagram from one of exactly the maximum size.
         let inbound = vec![0; MAX_DATAGRAM + 1].into();
         let (senders, counters) = (Senders::default(), Arc::clone(&out.counters));
         Self { out, me, opener, senders, codec, probes, loss: None, begun: 0, counters, inbound }
@@ -137,7 +139,7 @@ impl SealedSocket {
         !self.begun.is_multiple_of(self.counters.left_out.load(Relaxed) + 1)
     }
 
-    /// What the datagram in `inbound` leads to. `Ok(None)`: parts of its message are missing.
+    /// Processes the datagram in `inbound`. Returns `Ok(None)` for a probe or for a message that is still incomplete.
     fn read(&mut self, length: usize) -> Result<Option<(SocketAddr, ChitchatMessage)>, Refusal> {
         let datagram = self.opener.open(&mut self.inbound[..length])?;
         let strangers = &self.counters.strangers;
@@ -166,15 +168,15 @@ impl SealedSocket {
         }
         let taken = self.senders.take(&datagram, Instant::now(), &self.counters).inspect_err(note_twin)?;
         let Some(whole) = taken else { return Ok(None) };
-        // The answer goes where the sender says it is, and not where the datagram seems to come from: that is not
-        // authenticated.
+        // Reply to the address in the authenticated header, because the UDP source address can be spoofed.
         let from = datagram.sender.address;
         let mut message = self.codec.decode(&whole.bytes, whole.raw_length)?;
         withhold_the_dead(&mut message, &self.counters.dead.borrow())?;
         Ok(Some((from, message)))
     }
 
-    /// A ping is answered by the task that gossips, so that an answer says that gossip goes on.
+    /// Answers a ping or forwards another probe. The gossip task answers pings itself, so that a response proves that
+    /// gossip is running.
     fn take_probe(&mut self, received: Received) {
         if let Probe::Ping { nonce, node } = &received.probe {
             if *node == self.me.node {
@@ -183,7 +185,7 @@ impl SealedSocket {
             return;
         }
         if self.probes.try_send(received).is_err() {
-            tracing::debug!("more probes than are looked at");
+            tracing::debug!("the probe queue is full; dropping a probe");
         }
     }
 
@@ -192,10 +194,10 @@ impl SealedSocket {
         if matches!(why, Refusal::Forged | Refusal::OtherCluster) {
             self.counters.strangers.note(Instant::now(), why, from, None);
         }
-        // Seldom enough to be read, however many there are.
+        // Log only at powers of two, so that a flood cannot fill the log.
         if so_far.is_power_of_two() {
             let advice = advice(why);
-            tracing::warn!(%from, reason = why.as_str(), so_far, "gossip datagram refused: {advice}");
+            tracing::warn!(%from, reason = why.as_str(), so_far, "rejected a gossip datagram: {advice}");
         }
     }
 }
@@ -203,28 +205,31 @@ impl SealedSocket {
 fn advice(why: Refusal) -> &'static str {
     match why {
         Refusal::Forged => {
-            "it is not sealed with a key of this cluster; if a node of yours sends it, give it the same key"
+            "it is not encrypted with this cluster's key; if the sender is one of your nodes, give it the \
+             same key"
         }
-        Refusal::OtherCluster => "it belongs to a cluster of another name; check this node's and that node's seeds",
+        Refusal::OtherCluster => "it belongs to a cluster with a different name; check the seeds of both nodes",
         Refusal::Replayed => {
-            "it came before, or its sender started again with its clock set back; if that node does not appear, correct \
-             its clock and start it again"
+            "it is a duplicate, or its sender restarted with its clock set back; if that node does not \
+             join, correct its clock and restart it"
         }
-        Refusal::Truncated | Refusal::Oversize => "it is not of this program; something else sends to this port",
-        Refusal::OwnName => "it bears this node's own id; if another machine has the same id, give it one of its own",
+        Refusal::Truncated | Refusal::Oversize => "it is not mtxfleet gossip; another program is sending to this port",
+        Refusal::OwnName => "it carries this node's own ID; if another machine has the same ID, give it a unique one",
         Refusal::IdTwice => {
-            "its sender has the id of a node that started later elsewhere; if both run, give each an id of its own"
+            "its sender has the same ID as a node that started later at another address; if both are \
+             running, give each a unique ID"
         }
-        Refusal::Reassembly => "parts of a message were lost on the way; harmless unless it goes on",
-        Refusal::Unreadable => "its sender runs another version of mtxfleet; bring both to the same one",
+        Refusal::Reassembly => "fragments of a message were lost; this is harmless unless it persists",
+        Refusal::Unreadable => "its sender runs an incompatible version of mtxfleet; upgrade both to the same version",
     }
 }
 
 #[async_trait]
 impl Socket for SealedSocket {
-    /// Always `Ok`: what could not be sent is counted, and gossip says it again in the next round.
+    /// Always returns `Ok`. Failures are counted, and gossip repeats the content in the next round.
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        // Gossip remembers a former run of this node as a member of its own, at the same address.
+        // chitchat treats an earlier run of this node as a separate member with the same address, so skip messages to
+        // that address.
         if to == self.me.address || self.is_left_out(&message) {
             return Ok(());
         }
@@ -236,14 +241,14 @@ impl Socket for SealedSocket {
         Ok(())
     }
 
-    /// Never `Err`. Cancel-safe: between two waits everything is done at once.
+    /// Never returns `Err`. This is cancel-safe, because each datagram is fully processed between two await points.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
             let (length, from) = match self.out.socket.recv_from(&mut self.inbound).await {
                 Ok(received) => received,
                 Err(error) => {
                     self.counters.figures().receive_failures += 1;
-                    tracing::debug!(%error, "gossip socket");
+                    tracing::debug!(%error, "cannot receive on the gossip socket");
                     tokio::time::sleep(PAUSE_AFTER_ERROR).await;
                     continue;
                 }
@@ -280,7 +285,7 @@ mod tests {
         (SealedSocket::new(Outlet::new(udp, sealer, Arc::default()), me, opener, codec, probes), address)
     }
 
-    /// Of twelve handshakes that are begun, so many are sent.
+    /// Starts twelve handshakes and returns how many were sent.
     async fn sent_of_twelve(left_out: u64, to_tell: u64) -> u64 {
         let (mut socket, _) = socket().await;
         let (_other, to) = self::socket().await;

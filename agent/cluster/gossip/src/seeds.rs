@@ -1,7 +1,7 @@
-//! Where the first words go: addresses from the configuration, from DNS, and from the registry.
+//! Contacts seed nodes in order to join the fleet. Seed addresses come from the configuration, DNS and the registry.
 //!
-//! chitchat's own seeds are resolved before it starts, by the system's resolver; ours are looked up beside it, and
-//! again as time goes by, so that start-up waits for nothing.
+//! chitchat's built-in seeds are resolved before it starts. This module instead resolves names in the background and
+//! refreshes them periodically, so that startup never waits for DNS.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,23 +17,23 @@ use tokio::time::Instant;
 
 use super::counters::GossipCounters;
 
-/// A name that takes longer is tried again at the next refresh.
+/// The timeout for resolving one name. A name that times out is retried at the next refresh.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Addresses kept, so that a wild DNS answer costs little.
+/// The maximum number of seed addresses kept, which bounds the cost of a huge DNS response.
 const MAX_ADDRESSES: usize = 1_024;
-/// Seeds spoken to in one round while no peer is known.
+/// The number of seeds contacted per round while no peer is known.
 const SEEDS_PER_ROUND: usize = 3;
-/// With peers known, one seed that is not among them is spoken to every so many rounds: it heals a fleet that came up in
-/// two halves.
+/// Once peers are known, one seed that is not a live peer is contacted at this interval in rounds. This merges a fleet
+/// that started as two separate groups.
 const ROUNDS_BETWEEN_SEEDS: u32 = 10;
 
-/// One entry of the configuration.
+/// One entry of `gossip.seeds`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Seed {
     Address(SocketAddr),
-    /// A and AAAA records.
+    /// A host name, which is resolved to A and AAAA records, and a port.
     Host(String, u16),
-    /// SRV records (RFC 2782), such as `_gossip._udp.fleet.example`; the ports are theirs.
+    /// An SRV name (RFC 2782), such as `_gossip._udp.fleet.example`. The records supply the ports.
     Service(String),
 }
 
@@ -51,7 +51,7 @@ impl std::str::FromStr for Seed {
             !name.is_empty() && name.len() < 254 && name.chars().all(fits)
         };
         if text.starts_with('_') {
-            // The records hold the port; one given here as well is of no use.
+            // The SRV records supply the port, so a port in the entry is ignored.
             let name = text.split_once(':').map_or(text, |(name, _)| name);
             return if is_name(name) { Ok(Self::Service(name.to_owned())) } else { Err(invalid()) };
         }
@@ -68,12 +68,12 @@ impl std::str::FromStr for Seed {
 )]
 pub struct InvalidSeed(pub String);
 
-/// Speaks to seeds until `handle`'s gossip ends.
+/// The task that contacts seeds until gossip stops.
 pub struct Seeder {
     pub seeds: Vec<Seed>,
-    /// Addresses that others hand in; the newest list counts.
+    /// Additional addresses from [`crate::Gossip::add_seeds`]. Only the newest list is used.
     pub added: watch::Receiver<Vec<SocketAddr>>,
-    /// Where this node is reached: never a seed.
+    /// This node's advertised address, which is never used as a seed.
     pub me: SocketAddr,
     pub round: Duration,
     pub refresh: Duration,
@@ -124,9 +124,9 @@ impl Seeder {
         }
         loop {
             let begun = Instant::now();
-            // Anew each time, so that a changed resolv.conf is seen.
+            // Create a new resolver each time, so that changes to resolv.conf take effect.
             let resolver = resolver().inspect_err(|error| self.failed(&"the system's resolver", error));
-            // While DNS is away the last answer is better than none.
+            // While DNS is down, keep the previous addresses.
             if let Ok(resolver) = resolver
                 && let Some(addresses) = self.look_up_all(&resolver).await
             {
@@ -138,14 +138,14 @@ impl Seeder {
         }
     }
 
-    /// `None` when every name failed.
+    /// Resolves all names among the seeds. Returns `None` if every lookup failed.
     async fn look_up_all(&self, resolver: &TokioResolver) -> Option<BTreeSet<SocketAddr>> {
         let mut addresses: Option<BTreeSet<SocketAddr>> = None;
         for seed in self.seeds.iter().filter(|seed| !matches!(seed, Seed::Address(_))) {
             match tokio::time::timeout(LOOKUP_TIMEOUT, look_up(resolver, seed)).await {
                 Ok(Ok(some)) => addresses.get_or_insert_default().extend(some),
                 Ok(Err(error)) => self.failed(seed, &error),
-                Err(_) => self.failed(seed, "no answer in time"),
+                Err(_) => self.failed(seed, "timed out"),
             }
         }
         addresses
@@ -153,11 +153,11 @@ impl Seeder {
 
     fn failed(&self, seed: &dyn std::fmt::Debug, why: &str) {
         self.counters.figures().seed_lookup_failures += 1;
-        tracing::debug!(?seed, %why, "seed not found; it is looked up again later");
+        tracing::debug!(?seed, %why, "cannot resolve a seed; will retry");
     }
 }
 
-/// `how_many` of `candidates`, in order after `last` and round again.
+/// Returns the next `how_many` candidates after `last`, wrapping around at the end.
 fn next_in_turn(candidates: &BTreeSet<SocketAddr>, last: Option<SocketAddr>, how_many: usize) -> Vec<SocketAddr> {
     let is_after = |seed: &&SocketAddr| last.is_none_or(|last| **seed > last);
     let after = candidates.iter().filter(is_after);
@@ -183,7 +183,7 @@ async fn look_up(resolver: &TokioResolver, seed: &Seed) -> Result<Vec<SocketAddr
             let mut addresses = Vec::new();
             for record in found.answers() {
                 let RData::SRV(service) = &record.data else { continue };
-                // One target that is gone must not hide the others.
+                // A target that fails to resolve must not hide the others.
                 let Ok(target) = resolver.lookup_ip(service.target.clone()).await else { continue };
                 addresses.extend(target.iter().map(|ip| SocketAddr::new(ip, service.port)));
                 if addresses.len() >= MAX_ADDRESSES {
@@ -206,7 +206,7 @@ mod tests {
 
     use super::*;
 
-    /// A name server with one service of three targets, of which one is gone.
+    /// Runs a mock DNS server with one SRV name that has three targets, one of which does not resolve.
     async fn name_server(socket: UdpSocket) {
         let mut question = [0; 1_500];
         loop {
@@ -260,7 +260,7 @@ mod tests {
         };
         tokio::select! {
             found = seeder.look_up_all(&resolver) => assert_eq!(found, None),
-            () = name_server(socket) => unreachable!("it serves for ever"),
+            () = name_server(socket) => unreachable!("the mock server never returns"),
         }
     }
 
@@ -284,8 +284,8 @@ mod tests {
         };
         tokio::select! {
             () = questions => {}
-            () = name_server(socket) => unreachable!("it serves for ever"),
-            () = tokio::time::sleep(Duration::from_secs(60)) => panic!("no answers in time"),
+            () = name_server(socket) => unreachable!("the mock server never returns"),
+            () = tokio::time::sleep(Duration::from_secs(60)) => panic!("the lookups timed out"),
         }
     }
 

@@ -1,4 +1,4 @@
-//! `[gossip]`: how this node knows the others.
+//! Reads the `[gossip]` section of the configuration and starts gossip with it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use super::{Gossip, GossipSettings, Seed};
 
-/// `[gossip]`.
+/// The parsed `[gossip]` section.
 #[derive(Debug, Clone)]
 pub struct GossipSection {
     pub listen: SocketAddr,
@@ -26,10 +26,11 @@ pub struct GossipSection {
 }
 
 impl GossipSection {
-    /// As [`Gossip::start`]; `keys` are the cluster's, of which the first seals.
+    /// Resolves the advertised address and calls [`Gossip::start`]. `keys` are the cluster keys, and the first one
+    /// encrypts.
     ///
     /// # Errors
-    /// Also when no other node would find this one at `gossip.advertise`.
+    /// Fails if gossip cannot start, or if other nodes could not reach this node at `gossip.advertise`.
     pub async fn start(
         &self,
         cluster: ClusterName,
@@ -54,66 +55,67 @@ impl GossipSection {
     }
 }
 
-/// `node`: `node.advertise`, where that is good.
+/// Reads the section. `node` is the value of `node.advertise`, if it is valid.
 pub fn gossip(section: &Section<'_>, node: Option<&str>) -> GossipSection {
-    section.about("How the nodes know each other.");
+    section.about("How nodes discover each other and detect failures.");
     let listen = section
-        .key("listen", "UDP. The default is `[::]` where `node.advertise` is an IPv6 address.")
+        .key("listen", "The UDP address to listen on. If `node.advertise` is an IPv6 address, the default host is `[::]`.")
         .text(&listen_for(node, 7946), socket);
     let gossip = GossipSection {
         listen,
         advertise: section
-            .key("advertise", "Where other nodes reach it.")
+            .key("advertise", "The address at which other nodes reach this node's gossip port.")
             .otherwise("`node.advertise` and the port of `listen`")
             .optional("10.0.0.7:7946", is_host_port)
             .unwrap_or_else(|| host_port(node.unwrap_or_default(), listen.port())),
         seeds: section
             .key(
                 "seeds",
-                "Members to begin with, as `HOST:PORT` or SRV names. With none this node waits for others to come, or \
-                 finds them in Redis.",
+                "Nodes to contact at startup, as `HOST:PORT` or SRV names. Without seeds, this node finds \
+                 other nodes in Redis or waits for them to contact it.",
             )
             .list(&["10.0.0.5:7946", "_gossip._udp.fleet.example"], |text| {
                 parsed::<Seed>(text).map(|_| text.trim().to_owned())
             }),
-        interval: section.key("interval", "Time between two rounds.").duration("200ms", "20ms"..="10s"),
+        interval: section.key("interval", "The time between gossip rounds.").duration("200ms", "20ms"..="10s"),
         suspect_phi: section
             .key(
                 "suspect_phi",
-                "Leave it as it is. With a higher value a node whose heartbeats are late is gossiped with for longer; \
-                 who counts as failed does not depend on it.",
+                "You should not need to change this. A higher value keeps a node with late heartbeats as a \
+                 gossip partner for longer. It does not affect failure detection.",
             )
             .number(8.0, 1.0..=100.0),
         dead_after: section
             .key(
                 "dead_after",
-                "A node that is [suspected](../guide/health.md#dead-nodes) for so long is dead, if another node \
-                 suspects it, too.",
+                "How long a node must be [suspected](../guide/health.md#dead-nodes) before it is declared \
+                 dead. A second node must also suspect it.",
             )
             .duration("4s", "500ms"..="10m"),
         dead_node_grace: section
-            .key("dead_node_grace", "A dead node is forgotten after this. Longer than `dead_after`.")
+            .key("dead_node_grace", "How long a dead node is remembered. It must be longer than `dead_after`.")
             .duration("15m", "10s"..="7d"),
         seed_refresh: section
-            .key("seed_refresh", "Names among the seeds are looked up again after this.")
+            .key("seed_refresh", "How often the names in `seeds` are resolved again.")
             .duration("30s", "1s"..="1h"),
     };
     if gossip.dead_node_grace <= gossip.dead_after && section.are_good(&["dead_after", "dead_node_grace"]) {
-        section.refuse("dead_node_grace", "must be longer than gossip.dead_after, or the dead are forgotten first");
+        section.refuse("dead_node_grace", "must be longer than gossip.dead_after, or nodes are forgotten before they are declared dead");
     }
     gossip
 }
 
-/// This machine's own name, looked up once: an address of it is what gossip carries.
+/// Resolves this machine's advertised name once, because gossip carries an IP address.
 async fn resolve(address: &str, key: &str) -> anyhow::Result<SocketAddr> {
     let found = tokio::net::lookup_host(address).await.with_context(|| format!("{key}: cannot look up {address}"))?;
     let mut found: Vec<SocketAddr> = found.collect();
     found.sort_by_key(|found| (found.ip().is_loopback(), found.is_ipv6()));
     let found = found.first().copied().with_context(|| format!("{key}: {address} has no address"))?;
-    // Debian gives a machine's own name an address of loopback, where its peers would find themselves.
+    // Debian maps a machine's own host name to a loopback address, which peers cannot use.
     if found.ip().is_loopback() && address.parse::<SocketAddr>().is_err() {
         bail!(
-            "{key}: {address} is {found} on this machine, where no other node finds it; write its IP address in node.advertise"
+            "{key}: {address} is {found} on this machine, which other nodes cannot reach; set \
+             node.advertise to the machine's IP address"
         );
     }
     Ok(found)
@@ -126,8 +128,8 @@ mod tests {
     #[tokio::test]
     async fn a_name_that_is_loopback_on_this_machine_is_not_told_to_others() {
         let error =
-            resolve("localhost:7946", "gossip.advertise").await.expect_err("no other node finds it").to_string();
+            resolve("localhost:7946", "gossip.advertise").await.expect_err("other nodes cannot reach it").to_string();
         assert!(error.starts_with("gossip.advertise: localhost:7946 is 127.0.0.1:7946 on this machine"), "{error}");
-        assert!(resolve("127.77.0.1:7946", "gossip.advertise").await.is_ok(), "a lab on one machine");
+        assert!(resolve("127.77.0.1:7946", "gossip.advertise").await.is_ok(), "a test cluster may use loopback addresses");
     }
 }

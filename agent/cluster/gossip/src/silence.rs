@@ -1,73 +1,75 @@
-//! What one node makes of the silence of another: pure, on a count of looks.
+//! The failure detector's state machine for one peer. It does no I/O and measures time in polls.
 //!
 //! ```text
-//!   a sign of life        no sign for 2 rounds        no answer for 2 looks       no answer for 3 more
-//!  Heard -----------> Heard ------------> Asked -------------------> Doubted -------------------> Silent
-//!    ^                                     (pings)     (all others are asked to ping it)   (others are told)
-//!    +------- a newer heartbeat, an answer, or somebody's word that it answered ---------------+
+//!         no sign of life for 2 rounds       no response for 2 polls         no response for 3 more polls
+//!  Alive ------------------------------> Pinged ---------------> Pinged by helpers -------------------> Silent
+//!    ^                                                                                       (peers are notified)
+//!    +----------- a newer heartbeat, a direct response, or a helper's acknowledgement ------------------+
 //! ```
-//! As in SWIM (Das, Gupta, Motivala 2002), a node is not taken for silent on one's own word: those that are asked ping
-//! it too, and tell when it answers. What they add to SWIM: being asked makes them look themselves at once, so that all
-//! come to the verdict together, however late the last heartbeat reached each of them; and the first to be sure tells
-//! the others, who take its word if their own pings were not answered either. Heartbeats come by hearsay, up to 0.7 s
-//! late in a fleet of 30, so nobody vouches for a node by one: only by an answer.
+//! As in SWIM (Das, Gupta and Motivala, 2002), a node asks helpers to ping a peer before it declares the peer silent.
+//! There are two additions. A helper starts its own probing immediately, so all nodes reach a decision at about the
+//! same time regardless of when they received the last heartbeat. The first node to decide notifies the others, and
+//! they accept the report if their own pings also went unanswered. Heartbeats are relayed and can be 0.7 s late in a
+//! fleet of 30, so a helper acknowledges a peer only after a direct response.
 //!
-//! Time is counted in looks. When this process itself was held up for a while, it has looked once since, and nobody was
-//! silent for longer than that.
+//! Because time is counted in polls, a stall of this process counts as a single poll and cannot make a peer look
+//! silent.
 
 use super::probe::Nonce;
 
-/// A node is asked after so many quiet times, not after one, where another node keeps asking it.
+/// While the fleet is idle, a peer that another node is pinging is probed only after this many quiet periods instead of
+/// one.
 const PATIENCE: u32 = 8;
-/// Looks after the first ping at which others are asked to help.
+/// The number of polls after the first ping at which helpers are asked to probe.
 const DOUBT_AT: u32 = 2;
-/// A node that was called by another's doubt leaves the doubting to that one for so many looks.
+/// A node that probes on another node's behalf waits this many polls before it asks helpers itself.
 const LEAVE_IT: u32 = 6;
-/// Looks between the doubt and the verdict.
+/// The number of polls between asking helpers and declaring the peer silent.
 const VERDICT_AFTER: u32 = 3;
-/// Another's verdict is believed after own pings of so many looks.
+/// Another node's failure report is accepted once this node's own pings have gone unanswered for this many polls.
 const BELIEVE_AFTER: u32 = 2;
-/// Pings and words vouch for a node whose heartbeat has not moved for so many looks (5 s; longer with longer rounds), and not for
-/// longer: it answers, and yet nothing of what it reports arrives.
+/// Probe responses keep a peer alive for at most this many polls without a new heartbeat. That is 5 s, or more with
+/// longer gossip rounds. After that the peer counts as silent, because its reports are not arriving.
 const VOUCHED_AT_MOST: u32 = 50;
-/// Silent nodes are asked again at this pace: after the verdict, and when they have been silent for [`LONG`].
+/// The interval in polls at which a silent peer is probed again. After [`LONG_SILENCE`] polls, the slower interval
+/// applies.
 const AGAIN: u32 = 5;
 const AGAIN_LONG: u32 = 50;
 const LONG: u32 = 600;
-/// Others that want to know when it answers.
+/// The maximum number of nodes waiting for an acknowledgement about one peer.
 const MAX_ASKERS: usize = 64;
 
-/// What to do about a node now.
+/// The action to take for a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Act {
-    /// Ask it.
+    /// Ping the peer.
     Ping,
-    /// Ask it, and have everybody ask it.
+    /// Ping the peer and ask all helpers to ping it.
     Doubt,
-    /// Ask it, and have a few ask it.
+    /// Ping a silent peer and ask a few helpers to ping it.
     Recheck,
-    /// It is silent: tell everybody.
+    /// Notify the other nodes that the peer is silent.
     Tell,
 }
 
 #[derive(Debug)]
 pub struct Silence<A> {
     quiet_at: u32,
-    /// Looks since the last sign of life; `None` before the first.
+    /// The number of polls since the last sign of life, or `None` if the peer has never been seen.
     since: Option<u32>,
     since_heartbeat: u32,
-    /// Looks since the first ping of this silence.
+    /// The number of polls since the first unanswered ping.
     asked_for: Option<u32>,
     doubt_at: u32,
     told: bool,
     silent: bool,
-    /// Newer heartbeats since the verdict. The first may have been on its way for long.
+    /// The number of new heartbeats since the peer was declared silent. The first may be an old one that was delayed.
     rises: u32,
     askers: Vec<(A, Nonce)>,
 }
 
 impl<A> Silence<A> {
-    /// `quiet_at`: looks without a sign of life after which it is asked.
+    /// Creates the state. The peer is pinged after `quiet_at` polls without a sign of life.
     pub const fn new(quiet_at: u32) -> Self {
         Self {
             quiet_at,
@@ -82,17 +84,17 @@ impl<A> Silence<A> {
         }
     }
 
-    /// It was heard, and is not silent now.
+    /// Whether the peer has been seen and is not silent.
     pub const fn alive(&self) -> bool {
         self.since.is_some() && !self.silent
     }
 
-    /// Fell silent lately: whoever keeps time over it wants to look more often.
+    /// Whether the peer became silent recently, so that the caller should update its timers more often.
     pub fn silent_lately(&self) -> bool {
         self.silent && self.since.is_some_and(|since| since < LONG)
     }
 
-    /// Its heartbeat rose.
+    /// Handles a new heartbeat.
     pub fn heartbeat(&mut self) -> Option<Act> {
         self.since_heartbeat = 0;
         self.rises += 1;
@@ -103,13 +105,13 @@ impl<A> Silence<A> {
         None
     }
 
-    /// A look in which its heartbeat rose, which may be of before it failed.
+    /// Handles a poll with a new heartbeat that may predate the peer's failure.
     pub fn old_heartbeat(&mut self, counts: bool) -> Option<Act> {
         self.since_heartbeat = 0;
         if self.silent { Some(Act::Ping) } else { self.look(counts, false) }
     }
 
-    /// It answered a ping, or somebody says that it did. Whoever wanted to know is returned.
+    /// Handles a direct or indirect probe response. Returns the nodes that were waiting for an acknowledgement.
     pub fn vouched(&mut self) -> Vec<(A, Nonce)> {
         if self.since.is_none() || self.since_heartbeat > VOUCHED_AT_MOST.max(12 * self.quiet_at) {
             return Vec::new();
@@ -127,18 +129,18 @@ impl<A> Silence<A> {
         self.rises = 0;
     }
 
-    /// It is being asked, and not silent yet.
+    /// Whether the peer is being probed but has not been declared silent.
     pub const fn is_asked(&self) -> bool {
         self.asked_for.is_some() && !self.silent
     }
 
-    /// It is being asked, or silent.
+    /// Whether the peer is being probed or is silent.
     pub const fn is_in_question(&self) -> bool {
         self.asked_for.is_some()
     }
 
-    /// A look passed without a newer heartbeat. One that does not `count` (this process was held up just before it, or
-    /// too many are silent at once to be believed) brings nobody nearer to a verdict.
+    /// Handles a poll without a new heartbeat. If `counts` is false, the poll is ignored. The caller passes false after
+    /// a stall, or when too many peers are unresponsive at once.
     pub fn look(&mut self, counts: bool, is_patient: bool) -> Option<Act> {
         if !counts {
             return None;
@@ -180,7 +182,7 @@ impl<A> Silence<A> {
         }
     }
 
-    /// Another doubts it. True: ask it now.
+    /// Handles another node's request to probe the peer. Returns true if the peer should be pinged now.
     pub fn called(&mut self, asker: A, nonce: Nonce) -> bool {
         if self.since.is_none() {
             return false;
@@ -192,7 +194,8 @@ impl<A> Silence<A> {
         self.begin_to_ask() || self.silent
     }
 
-    /// Another is sure that it is silent. True: ask it now. `believed`: not while too many are silent at once.
+    /// Handles another node's report that the peer is silent. Returns true if the peer should be pinged now. `trusted`
+    /// is false while too many peers are unresponsive at once.
     pub fn told(&mut self, believed: bool) -> bool {
         if self.since.is_none() || self.silent {
             return false;
@@ -219,7 +222,7 @@ impl<A> Silence<A> {
 mod tests {
     use super::*;
 
-    /// Two rounds of 200 ms.
+    /// Two rounds of 200 ms, in polls.
     const QUIET_AT: u32 = 4;
 
     fn heard() -> Silence<u8> {
@@ -228,7 +231,7 @@ mod tests {
         silence
     }
 
-    /// Looks until silent, and what was done on the way.
+    /// Polls until the peer is silent. Returns the number of polls and the actions taken.
     fn run(silence: &mut Silence<u8>, at_most: u32) -> (Option<u32>, Vec<Act>) {
         let mut acts = Vec::new();
         for look in 1..=at_most {
@@ -265,28 +268,28 @@ mod tests {
     fn a_silent_node_returns_with_an_answer_and_not_with_one_late_heartbeat() {
         let mut silence = heard();
         run(&mut silence, 9);
-        assert_eq!(silence.heartbeat(), Some(Act::Ping), "it may be of before it fell silent");
+        assert_eq!(silence.heartbeat(), Some(Act::Ping), "the heartbeat may predate the failure");
         assert!(!silence.alive());
         silence.vouched();
         assert!(silence.alive());
         run(&mut silence, 9);
         silence.heartbeat();
         silence.heartbeat();
-        assert!(silence.alive(), "where pings do not pass, a second heartbeat does");
+        assert!(silence.alive(), "a second heartbeat suffices if pings are blocked");
     }
 
     #[test]
     fn being_asked_starts_own_pings_and_nobody_is_believed_before_they_went_unanswered() {
         let mut silence = heard();
-        assert!(silence.called(7, 1), "asked at once");
-        assert!(!silence.called(8, 2), "pings are under way");
+        assert!(silence.called(7, 1), "the peer is pinged immediately");
+        assert!(!silence.called(8, 2), "pings are already in progress");
         assert!(!silence.told(true));
-        assert!(silence.alive(), "its own first ping is not a look old");
+        assert!(silence.alive(), "the first ping is less than one poll old");
         silence.look(true, false);
         assert!(silence.alive());
         silence.look(true, false);
-        assert!(!silence.alive(), "told, and own pings of two looks not answered");
-        assert_eq!(silence.vouched(), [(7, 1), (8, 2)], "whoever asked is told that it lives");
+        assert!(!silence.alive(), "reported, and pings went unanswered for two polls");
+        assert_eq!(silence.vouched(), [(7, 1), (8, 2)], "every requester gets an acknowledgement");
     }
 
     #[test]
@@ -303,7 +306,7 @@ mod tests {
         let mut silence = heard();
         silence.told(true);
         silence.vouched();
-        assert_eq!(run(&mut silence, 8).0, None, "from the beginning");
+        assert_eq!(run(&mut silence, 8).0, None, "probing starts over");
     }
 
     #[test]
@@ -312,7 +315,7 @@ mod tests {
         assert_eq!(run(&mut silence, 1), (Some(1), Vec::new()));
         assert!(!silence.called(1, 1) && !silence.told(true));
         silence.vouched();
-        assert!(!silence.alive(), "hearsay");
+        assert!(!silence.alive(), "an ack without a heartbeat is not enough");
     }
 
     #[test]
@@ -325,7 +328,7 @@ mod tests {
                 silence.vouched();
             }
             looks += 1;
-            assert!(looks < 100, "its reports do not come, and still it is alive");
+            assert!(looks < 100, "the peer stays alive although no heartbeats arrive");
         }
         assert!(looks > VOUCHED_AT_MOST);
     }
@@ -336,7 +339,7 @@ mod tests {
         for _ in 0..100 {
             assert_eq!(silence.look(false, false), None);
         }
-        assert!(silence.told(false), "it is asked all the same");
+        assert!(silence.told(false), "the peer is still pinged");
         for _ in 0..LEAVE_IT {
             silence.look(true, false);
         }

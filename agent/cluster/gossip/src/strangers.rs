@@ -1,5 +1,5 @@
-//! Who sends gossip that is refused again and again: a node with another key or cluster, or a second one of the same id. For
-//! the verdict; the counters have the rest.
+//! Tracks senders whose gossip is repeatedly rejected, such as a node with the wrong key or cluster name, or a
+//! duplicate node ID. The health summary reports them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,19 +11,21 @@ use tokio::time::Instant;
 
 use super::counters::Refusal;
 
-/// Nodes speak to their seeds every two seconds at least.
+/// A sender is forgotten after this long without a rejected datagram. Nodes contact their seeds at least every two
+/// seconds.
 const HEARD_WITHIN: Duration = Duration::from_secs(10);
-/// What was under way when a node started anew, or was sent once by mistake, is fewer.
+/// A sender is reported after this many rejections. Stray datagrams, such as those in flight during a restart, stay
+/// below it.
 const ENOUGH: u32 = 3;
-/// Anybody may send, from ever new addresses.
+/// The maximum number of senders tracked. It is needed because any host can send from any number of addresses.
 const MAX_KNOWN: usize = 64;
 
-/// Somebody who is refused.
+/// A sender whose datagrams are repeatedly rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stranger {
     pub why: Refusal,
     pub address: SocketAddr,
-    /// Where that is authentic.
+    /// The sender's node ID, if the datagram was authenticated.
     pub node: Option<NodeId>,
 }
 
@@ -51,7 +53,7 @@ impl Strangers {
         (known.count, known.last) = (known.count.saturating_add(1), now);
     }
 
-    /// Those that go on.
+    /// Returns the senders that are still being rejected.
     pub fn all(&self, now: Instant) -> Vec<Stranger> {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.retain(|_, known| now.duration_since(known.last) < HEARD_WITHIN);
@@ -74,13 +76,13 @@ mod tests {
             strangers.note(start, Refusal::Forged, at(port), None);
         }
         assert_eq!(strangers.0.lock().unwrap().len(), MAX_KNOWN);
-        assert_eq!(strangers.all(start), [], "once is nothing");
+        assert_eq!(strangers.all(start), [], "a single rejection is not reported");
         let later = start + HEARD_WITHIN;
         for _ in 0..ENOUGH {
             strangers.note(later, Refusal::OtherCluster, at(1), None);
         }
         let told = Stranger { why: Refusal::OtherCluster, address: at(1), node: None };
         assert_eq!(strangers.all(later), [told]);
-        assert_eq!(strangers.all(later + HEARD_WITHIN), [], "it has gone");
+        assert_eq!(strangers.all(later + HEARD_WITHIN), [], "the sender has expired");
     }
 }

@@ -1,16 +1,20 @@
--- Admission: may this node begin a drain?
+-- Decides atomically whether a node may start a drain without taking its role below the minimum.
 --
 -- KEYS  1 drains-under-way  2 term of this role (hash: epoch, run)  3 nodes
--- ARGV  node, drain, role, minimum, not after (ms, by Redis's clock), forget after (ms), epoch and run of the plan that
---       wants it (both empty: an operator does), '1' when this node has written its record before, then the nodes of this role that serve, as the asking node knows them
--- Returns {'emptied'} when that record is gone, and with it maybe the drains under way: nothing is known of them. {'admitted'}, {'below', nodes that would be left}, {'superseded', epoch of the latest term: the plan is not of
---       that one}, or {'late'}: asked so long ago that the asker has given up by now (Redis was stopped meanwhile), so
---       nothing was recorded.
+-- ARGV  node, drain, role, minimum, deadline (ms on the Redis clock), slot lifetime (ms),
+--       epoch and run of the requesting plan (both empty for an operator's request),
+--       '1' if this node has written its record before,
+--       then the serving nodes of this role, as known to the caller
+-- Returns one of:
+--   {'admitted'}
+--   {'below', number of nodes that would remain}
+--   {'superseded', latest epoch}  the plan is not from the latest term
+--   {'emptied'}                   the node's record is gone, so the drain slots may be lost too
+--   {'late'}                      the caller has already timed out (Redis was paused), so nothing was recorded
 --
--- An entry counts only while its node is in the asker's list: one that crashed, or is known to drain, is not among
--- those that serve and blocks nothing. It is not removed for that, though, since another asker may not know yet, and
--- would count that node as serving; it goes once everybody must have heard, also where its node serves (again): then it
--- is a place that was never given back.
+-- A slot counts only while its node is in the caller's list, so a node that crashed or is known to be draining blocks
+-- nothing. The slot is still kept, because another caller may not know that yet and would count the node as serving.
+-- It is removed after the slot lifetime, when every agent must know. That also cleans up slots that were never released.
 
 local now = redis.call('TIME')
 now = tonumber(now[1]) * 1000 + math.floor(tonumber(now[2]) / 1000)
@@ -45,14 +49,14 @@ for i = 1, #entries, 2 do
     end
 end
 
--- The same drain asks again after its agent was restarted.
+-- The same drain is requesting admission again after its agent restarted.
 if own == drain then return { 'admitted' } end
 
 serving[node] = nil
 local left = 0
 for _ in pairs(serving) do left = left + 1 end
 if left < minimum then
-    -- The node knows best: a place under another id is from a drain that it no longer has.
+    -- A slot with a different drain ID belongs to a drain that this node is no longer running.
     if own then redis.call('HDEL', KEYS[1], node) end
     return { 'below', left }
 end

@@ -1,4 +1,4 @@
-//! The inventory of pulled cameras in Redis, read now and then over a connection of its own.
+//! Polls the inventory of pulled cameras from Redis, over a dedicated connection.
 
 use std::time::Duration;
 
@@ -9,13 +9,14 @@ use super::{Backoff, ConnectError, Link, RegistryEvent};
 
 const READ_EVERY: Duration = Duration::from_secs(5);
 
-/// Who writes it field by field may be half way: a change is one when it is still there so much later.
+/// A change is accepted only if the hash is unchanged this much later, because an operator may be writing it field by
+/// field.
 const SETTLED_AFTER: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(link: Link, events: mpsc::Sender<RegistryEvent>) {
     let mut backoff = Backoff::new();
     loop {
-        // The task that reports reachability says what is wrong; what was told stays in force.
+        // The main task reports connection errors. The last inventory stays in effect.
         let _ = follow(&link, &events, &mut backoff).await;
         tokio::time::sleep(backoff.pause()).await;
     }
@@ -26,7 +27,7 @@ async fn follow(link: &Link, events: &mpsc::Sender<RegistryEvent>, backoff: &mut
     let mut last = None;
     loop {
         let mut fields = CameraFields::new();
-        // Of an inventory that is too large no more is taken than shows that.
+        // Stop reading as soon as the inventory is known to be too large.
         let take = |part: Vec<(String, String)>| {
             fields.extend(part);
             !is_too_much(&fields)
@@ -35,7 +36,7 @@ async fn follow(link: &Link, events: &mpsc::Sender<RegistryEvent>, backoff: &mut
         backoff.reset();
         let stands_still = last.as_ref() == Some(&fields);
         if stands_still {
-            // Also when it is what it was: a password file that it names may have changed.
+            // Send an unchanged inventory too, because a password file that it names may have changed.
             let _ = events.send(RegistryEvent::Cameras(fields.clone())).await;
         }
         last = Some(fields);

@@ -1,11 +1,11 @@
-//! Whether Redis deletes keys when its memory is full.
+//! Warns if Redis is configured to evict keys when its memory is full, which would delete checkpoints and leases.
 
 use redis::aio::MultiplexedConnection;
 
 use super::{ConnectError, Link};
 
-/// The policy by which it deletes some; `None` where it refuses writes instead, has no bound on its memory, or does not let
-/// this agent see that.
+/// Returns the eviction policy if Redis evicts keys. Returns `None` if it rejects writes instead, has no memory limit,
+/// or does not let this agent run `INFO`.
 pub(super) async fn policy(
     link: &Link,
     connection: &mut MultiplexedConnection,
@@ -21,13 +21,14 @@ pub(super) fn warn(policy: Option<&str>) {
     if let Some(policy) = policy {
         tracing::warn!(
             policy,
-            "when its memory is full, Redis deletes workers' checkpoints and orchestrators' leases, among others; set its \
-             maxmemory-policy to noeviction"
+            "Redis evicts keys when its memory is full, including worker checkpoints and orchestrator \
+             leases; set its maxmemory-policy to noeviction"
         );
     }
 }
 
-/// Checkpoints and leases have an end, so that the policies `volatile-...` take them, too.
+/// Extracts an evicting policy from `INFO memory`. The `volatile-*` policies count too, because checkpoints and leases
+/// have a TTL.
 fn evicting(info: &str) -> Option<&str> {
     let value = |key: &str| info.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':')).map(str::trim);
     let is_bounded = value("maxmemory").is_none_or(|bytes| bytes != "0");

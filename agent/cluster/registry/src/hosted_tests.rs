@@ -1,4 +1,5 @@
-//! Redis as clouds offer it: behind Sentinel, in cluster mode, through TLS, with a user who may not do everything.
+//! Tests the registry against Redis as cloud providers offer it: with Sentinel, in cluster mode, over TLS and with
+//! restricted users.
 
 use std::path::Path;
 use std::process::Command;
@@ -38,19 +39,19 @@ async fn a_cluster_serves_whichever_of_its_servers_is_named() {
     registry.announce(&event(1));
     assert!(registry.flush(LIMIT).await && reachable(&mut events).await);
     assert_eq!(names(&mut other.connection().await, &keys().streams()).await, ["cam1"]);
-    assert_eq!(get(&registry.stats().failures), 0, "it went there at once");
+    assert_eq!(get(&registry.stats().failures), 0, "the client was redirected without a failure");
 }
 
 #[tokio::test]
 async fn behind_a_sentinel_the_registry_goes_with_whichever_server_is_the_primary() {
     let (Some(first), Some(second)) = (TestRedis::start().await, TestRedis::start().await) else { return };
     for redis in [&first, &second] {
-        // Whoever connects from one address of loopback to another seems to come from the first of all.
+        // Connections between loopback addresses appear to come from 127.0.0.1, so announce the real address.
         order(redis, &format!("CONFIG SET replica-announce-ip {}", redis.address.ip())).await;
     }
     second.follow(&first).await;
     let sentinel = TestRedis::watching(&first, "yard").await;
-    // Another Sentinel is away.
+    // The first Sentinel in the list is unreachable.
     let url = format!("redis+sentinel://{},{}/yard", free_address(), sentinel.address);
     let (registry, mut events) = Registry::start(settings(url)).expect("starts");
     registry.project(projection("a", 1, vec![], vec![]));
@@ -66,7 +67,7 @@ async fn behind_a_sentinel_the_registry_goes_with_whichever_server_is_the_primar
     bounded("the second server has what the node writes now", async || {
         updated += 1;
         registry.project(projection("a", updated, vec![], vec![]));
-        // A Sentinel disconnects all clients of the server that it promotes: this test's, too.
+        // Sentinel disconnects all clients of the server that it promotes, including this test's clients.
         let is_primary = format!("{:?}", ask(&second, "ROLE").await).contains("master");
         registry.flush(LIMIT).await;
         let record = format!("{:?}", ask(&second, &format!("HGET {} a", keys().nodes())).await);
@@ -75,7 +76,7 @@ async fn behind_a_sentinel_the_registry_goes_with_whichever_server_is_the_primar
     .await;
 }
 
-/// The file that is shipped, for this fleet.
+/// Uses the ACL file from the documentation, with this fleet's name filled in.
 #[tokio::test]
 async fn the_users_of_the_shipped_file_may_do_what_they_are_for_and_no_more() {
     let Some(redis) = TestRedis::start().await else { return };
@@ -93,7 +94,7 @@ async fn the_users_of_the_shipped_file_may_do_what_they_are_for_and_no_more() {
     registry.admit(super::tests::request("a", "d1", &["a", "b", "c"], 2));
     assert_eq!(super::tests::admission(&mut events).await, Admission::Admitted);
     assert_eq!(get(&registry.stats().failures), 0);
-    assert_eq!(order(&redis, "ACL LOG").await, redis::Value::Array(Vec::new()), "the agent was refused something");
+    assert_eq!(order(&redis, "ACL LOG").await, redis::Value::Array(Vec::new()), "the agent was denied a command");
 
     let keys = keys();
     for (user, words, may) in [
@@ -149,7 +150,7 @@ async fn a_redis_that_takes_no_events_is_away_and_not_back_ten_times_a_second() 
     registry.announce(&event(1));
     assert!(!reachable(&mut events).await);
     bounded("some attempts", async || get(&registry.stats().failures) >= 4).await;
-    // Said once, however often it is tried.
+    // The failure is reported once, regardless of the number of retries.
     let said_more = async { reachable(&mut events).await };
     assert!(tokio::time::timeout(Duration::from_millis(300), said_more).await.is_err());
 }
@@ -176,7 +177,7 @@ async fn what_ails_redis_is_told_in_its_own_words() {
     registry.project(projection("a", 3, vec![], vec![]));
     told(Some("redis_slow"), "more than 500 ms").await;
     registry.project(projection("a", 4, vec![], vec![]));
-    told(None, "it answers at once").await;
+    told(None, "responses are fast again").await;
 }
 
 #[tokio::test]
@@ -188,11 +189,12 @@ async fn another_reason_why_redis_is_away_is_logged_too() {
     assert!(!reachable(&mut events).await);
     let log = tempfile::NamedTempFile::new().expect("a file");
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().expect("opened")).finish();
-    // While there is but one, tracing asks whichever thread comes to a line first whether anybody listens, for all threads.
+    // With only one dispatcher, tracing caches for all threads whether the first thread to reach a log statement is
+    // interested in it. A second dispatcher prevents that.
     let _another = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
     let _logging = tracing::subscriber::set_default(subscriber);
     order(&redis, "ACL SETUSER fleet <secret >another").await;
-    let logged = || std::fs::read_to_string(log.path()).expect("read").contains("the registry is away");
+    let logged = || std::fs::read_to_string(log.path()).expect("read").contains("the registry is unreachable");
     bounded("a second warning", async || logged()).await;
 }
 
@@ -240,7 +242,7 @@ async fn a_redis_behind_tls_is_trusted_by_its_authority_and_by_no_other() {
         registry.project(projection("a", 1, vec![], vec![]));
         assert_eq!(reachable(&mut events).await, is_trusted, "{authority:?}");
     }
-    // The file is put right while the agent runs.
+    // Correct the CA file while the agent is running.
     let authority = folder.path().join("authority.pem");
     std::fs::copy(file("other.pem"), &authority).expect("copied");
     let settings = RegistrySettings { authority: Some(authority.clone()), ..settings(url) };

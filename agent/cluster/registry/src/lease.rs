@@ -1,5 +1,5 @@
-//! The task that asks for leases: over a connection of its own, since `WAIT` blocks it, and nothing else may hold up a
-//! renewal.
+//! The task that sends lease requests. It has its own connection, because `WAIT` blocks the connection and no other
+//! command may delay a renewal.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::scripts::odd;
 use super::stats::add;
 use super::{ConnectError, Link, RegistryEvent, within};
 
-/// Asks come one at a time, with a release or two beside.
+/// The capacity of the request queue. The election sends one request at a time, plus an occasional release.
 const ASKS_WAITING: usize = 16;
 
 static LEASE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("lease.lua")));
@@ -27,7 +27,7 @@ pub(super) enum LeaseCommand {
 
 struct LeaseTask {
     link: Link,
-    /// Replicas that must have a lease before it counts; 0: none is waited for.
+    /// The number of replicas that must acknowledge a lease before it is valid. 0 disables waiting.
     replicas: u32,
     connection: Option<MultiplexedConnection>,
 }
@@ -56,7 +56,7 @@ impl LeaseTask {
         })
     }
 
-    /// After a failure, whatever it was, the connection is given up: a new one may lead to another, better Redis.
+    /// Sends one request. After any failure the connection is dropped, because a new one may reach a healthier server.
     async fn ask(&mut self, order: &LeaseOrder) -> Result<LeaseAnswer, ConnectError> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
@@ -93,14 +93,15 @@ impl LeaseTask {
         if said.last().is_some_and(|word| word == "blind") {
             tracing::warn!(
                 role = %order.role,
-                "Redis does not let this agent see INFO replication: after a failover that loses writes, a term may be given \
-                 out twice; allow it, with `ACL SETUSER NAME +info`"
+                "Redis does not allow this agent to run INFO replication, so a failover that loses writes \
+                 could issue a term twice; allow it with `ACL SETUSER NAME +info`"
             );
         }
         Ok(understand(&said)?)
     }
 
-    /// `WAIT` counts replicas that have all that this connection wrote.
+    /// Returns whether enough replicas have the lease. `WAIT` counts the replicas that have all of this connection's
+    /// writes.
     async fn replicated(&self, connection: &mut MultiplexedConnection, limit: Duration) -> Result<bool, ConnectError> {
         let mut wait = redis::cmd("WAIT");
         wait.arg(self.replicas).arg(limit.as_millis() as u64);
@@ -120,7 +121,7 @@ fn understand(said: &[String]) -> RedisResult<LeaseAnswer> {
             let node = NodeId::new(node).map_err(|_| odd("lease"))?;
             let run = run.parse().map_err(|_| odd("lease"))?;
             let by = LeaseHolder { node, token: Token { epoch: number(epoch)?, run } };
-            // -1 would be a lease without an end, which the script never makes.
+            // A value of -1 would mean a lease without a TTL, which the script never creates.
             LeaseAnswer::Held { by, left: Duration::from_millis(left.parse().unwrap_or(0)) }
         }
         ["lost"] => LeaseAnswer::Lost,
@@ -129,7 +130,7 @@ fn understand(said: &[String]) -> RedisResult<LeaseAnswer> {
     })
 }
 
-/// Starts the task.
+/// Spawns the lease task and returns its command queue.
 pub(super) fn start(link: Link, replicas: u32, events: mpsc::Sender<RegistryEvent>) -> mpsc::Sender<LeaseCommand> {
     let (commands, queue) = mpsc::channel(ASKS_WAITING);
     tokio::spawn(LeaseTask { link, replicas, connection: None }.run(queue, events));

@@ -1,4 +1,4 @@
-//! Leases, terms and fenced writes on a real Redis, with a replica where one matters.
+//! Tests leases, terms and fenced writes against a real Redis, with a replica where replication matters.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use super::*;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const ROLE: Role = Role::Distribution;
-/// Long, so that a busy machine loses none.
+/// The lease TTL. It is long so that no lease expires on a busy machine.
 const TTL: Duration = Duration::from_secs(60);
-/// Where a test waits for a part of it.
+/// The TTL for tests that must wait for a fraction of it.
 const SHORT_TTL: Duration = Duration::from_secs(12);
 
 fn keys() -> RegistryKeys {
     RegistryKeys::new(&ClusterName::new("test").expect("name"))
 }
 
-/// One agent's registry, which asks one thing at a time.
+/// One agent's registry client, which sends one request at a time.
 struct Asker {
     registry: RegistryHandle,
     events: mpsc::Receiver<RegistryEvent>,
@@ -93,7 +93,7 @@ impl Asker {
         tokio::time::timeout(LIMIT, found).await.expect("an answer in time")
     }
 
-    /// Takes the lease, which must be free.
+    /// Acquires the lease, which must be free. Returns the epoch and whether the holder must wait.
     async fn take(&mut self, floor: u64) -> (u64, bool) {
         match self.ask(LeaseAsk::Take { floor }).await {
             LeaseAnswer::Granted { epoch, wait } => (epoch, !wait.is_zero()),
@@ -109,7 +109,7 @@ impl Asker {
 }
 
 async fn run(command: &mut redis::Cmd, on: &mut MultiplexedConnection) {
-    command.exec_async(on).await.expect("Redis does it");
+    command.exec_async(on).await.expect("the command succeeds");
 }
 
 async fn number(command: &mut redis::Cmd, on: &mut MultiplexedConnection) -> i64 {
@@ -121,23 +121,23 @@ async fn one_run_holds_a_lease_at_a_time_and_the_next_has_a_higher_number() {
     let Some(redis) = TestRedis::start().await else { return };
     let (mut a, mut b) = (Asker::new(&redis, "a", 1), Asker::new(&redis, "b", 2));
     let (first, past_lost) = a.take(0).await;
-    assert!(past_lost, "nothing is known of before the first term");
+    assert!(past_lost, "the first term is treated like one after data loss");
     let LeaseAnswer::Held { by, left } = b.ask(LeaseAsk::Take { floor: 0 }).await else { panic!("held by a") };
     assert_eq!((by.node.as_str(), by.token), ("a", Token { epoch: first, run: RunId(1) }));
     assert!(left <= TTL && left > TTL / 2, "{left:?}");
     assert_eq!(b.ask(LeaseAsk::Renew { epoch: first }).await, LeaseAnswer::Lost);
     assert_eq!(b.ask(LeaseAsk::Release { epoch: first }).await, LeaseAnswer::Released);
     let granted = LeaseAnswer::Granted { epoch: first, wait: Duration::ZERO };
-    assert_eq!(a.ask(LeaseAsk::Renew { epoch: first }).await, granted, "another's release changed nothing");
-    // The answer to an ask was lost: it asks again, and has the same term, with what is left of the wait.
+    assert_eq!(a.ask(LeaseAsk::Renew { epoch: first }).await, granted, "a release by another run has no effect");
+    // If a response was lost, repeating the request returns the same term with the remaining wait.
     let LeaseAnswer::Granted { epoch, wait } = a.ask(LeaseAsk::Take { floor: first - 1 }).await else { panic!("lost") };
     assert!(epoch == first && wait > Duration::ZERO && wait < TTL, "{wait:?}");
-    // It gave that number up, or fears it did: then it gets another, and the wait goes on.
+    // A caller that has given up its epoch gets a new one, and the wait continues.
     assert_eq!(a.take(first).await, (first + 1, true));
     assert_eq!(a.ask(LeaseAsk::Release { epoch: first }).await, LeaseAnswer::Released);
     assert!(
         matches!(b.ask(LeaseAsk::Take { floor: 0 }).await, LeaseAnswer::Held { .. }),
-        "a late release of an old number"
+        "a late release of an old epoch has no effect"
     );
     assert_eq!(a.ask(LeaseAsk::Release { epoch: first + 1 }).await, LeaseAnswer::Released);
     assert_eq!(b.take(0).await.0, first + 2);
@@ -167,11 +167,11 @@ async fn a_floor_lifts_the_number_above_what_the_asker_knows_of() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut a = Asker::new(&redis, "a", 1);
     let (first, _) = a.take(0).await;
-    // Beyond what Lua prints exactly by itself.
+    // This value is too large for Lua's default number formatting to print exactly.
     let floor = mtxfleet_wire::MAX_EPOCH - (1 << 25) - 1;
     assert!(first < floor);
     let (lifted, past_lost) = a.take(floor).await;
-    assert!(past_lost && lifted > floor, "Redis has lost a term that somebody knows of");
+    assert!(past_lost && lifted > floor, "a floor above the stored term shows that Redis lost data");
     let granted = LeaseAnswer::Granted { epoch: lifted, wait: Duration::ZERO };
     assert_eq!(a.ask(LeaseAsk::Renew { epoch: lifted }).await, granted);
 }
@@ -182,25 +182,25 @@ async fn a_redis_that_lost_its_last_writes_in_a_failover_voids_the_lease_and_giv
     let Some(replica) = TestRedis::start().await else { return };
     let (mut on_redis, mut on_replica) = (redis.connection().await, replica.connection().await);
     let mut a = Asker::new(&redis, "a", 1);
-    // The first replica of a server gives it a new replication id, so it comes before the first term.
+    // Attaching the first replica changes the server's replication ID, so do it before the first term.
     replica.follow(&redis).await;
     let (first, _) = a.take(0).await;
     replica.has_all_of(&redis).await;
-    // Cut off, it misses what comes now: the end of that term, and the beginning of the next.
+    // The detached replica misses the end of this term and the start of the next.
     run(redis::cmd("REPLICAOF").arg("NO").arg("ONE"), &mut on_replica).await;
     a.ask(LeaseAsk::Release { epoch: first }).await;
     let mut b = Asker::new(&redis, "b", 2);
     let (second, _) = b.take(0).await;
     assert_eq!(second, first + 1);
-    // Failover: the replica is what everybody talks to now. It believes that `a` holds the first term.
+    // After the failover, all clients use the replica, which still believes that `a` holds the first term.
     let known = redis::cmd("HGET").arg(keys().term(ROLE)).arg("epoch").query_async::<u64>(&mut on_replica).await;
     assert_eq!(known.expect("replicated"), first);
     let mut a = Asker::new(&replica, "a", 1);
     assert_eq!(a.ask(LeaseAsk::Renew { epoch: first }).await, LeaseAnswer::Lost);
     let mut c = Asker::new(&replica, "c", 3);
     let (third, past_lost) = c.take(0).await;
-    assert!(past_lost && third > second, "{third} was given out before, or past is not known to be lost");
-    // Back and forth: the first server becomes the replica of the second, and is promoted in its turn.
+    assert!(past_lost && third > second, "epoch {third} was reused, or the data loss was not detected");
+    // Fail back: the first server becomes a replica of the second and is then promoted.
     redis.follow(&replica).await;
     run(redis::cmd("REPLICAOF").arg("NO").arg("ONE"), &mut on_redis).await;
     let mut d = Asker::new(&redis, "d", 4);
@@ -222,11 +222,11 @@ async fn an_emptied_redis_and_one_that_forbids_info_still_give_leases() {
     let granted = LeaseAnswer::Granted { epoch: second, wait: Duration::ZERO };
     assert_eq!(a.ask(LeaseAsk::Renew { epoch: second }).await, granted);
     assert_eq!(a.take(second).await.0, second + 1);
-    // It says so, and the agent warns.
+    // The script reports that it could not read the replication ID, which makes the agent log a warning.
     let script = redis::Script::new(include_str!("lease.lua"));
     let mut call = script.key(keys().lease(ROLE));
     call.key(keys().term(ROLE)).arg("take").arg("a").arg(a.run.to_string()).arg(second + 1).arg(TTL.as_millis() as u64);
-    let said: Vec<String> = call.invoke_async(&mut other).await.expect("Redis does it");
+    let said: Vec<String> = call.invoke_async(&mut other).await.expect("the script succeeds");
     assert_eq!(said.last().map(String::as_str), Some("blind"), "{said:?}");
 }
 
@@ -287,7 +287,7 @@ async fn an_orchestrator_whose_term_is_over_writes_nothing() {
     let (second, _) = b.take(0).await;
     assert_eq!(a.write(first, Some("too late")).await, FencedAnswer::Superseded { epoch: second });
     assert_eq!(b.write(second, Some("two")).await, FencedAnswer::Written);
-    assert_eq!(b.write(second, None).await, FencedAnswer::Written, "no more than whether it may");
+    assert_eq!(b.write(second, None).await, FencedAnswer::Written, "an empty write only checks the term");
     assert_eq!(a.write(first, None).await, FencedAnswer::Superseded { epoch: second });
     assert_eq!(number(redis::cmd("XLEN").arg(keys().table("decisions")), &mut other).await, 2);
 }

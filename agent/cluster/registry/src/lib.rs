@@ -1,4 +1,5 @@
-//! The registry in Redis: what the fleet shows to the outside world, and the few things that need one writer.
+//! The registry client. It publishes the fleet's state to Redis for external readers, and uses Redis for the few
+//! decisions that need a single arbiter: drain admission and orchestrator leases.
 //!
 //! ```text
 //!  event loop -- project, admit, release, announce --> task    -- one connection --> Redis
@@ -6,9 +7,9 @@
 //!             <-- WorkerReport ----------------------- reports -- one connection, XREAD BLOCK
 //!             -- lease, <-- Lease -------------------- lease   -- one connection, WAIT
 //! ```
-//! Nothing here waits for Redis but those three tasks. Start-up does not, each command has a time limit, and what
-//! cannot be written is kept within bounds: the newest projection replaces one not yet sent, events wait up to
-//! [`EVENT_KEPT`]. `docs/ref/registry.md` says what stands in Redis.
+//! Only these background tasks wait for Redis. Startup does not wait, and every command has a timeout. Pending writes
+//! are bounded: a new projection replaces an unsent one, and events are dropped after [`MAX_EVENT_AGE`].
+//! `docs/ref/registry.md` documents the keys.
 
 mod cameras;
 mod eviction;
@@ -49,94 +50,96 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use self::lease::LeaseCommand;
 
-/// An event that could not be written for this long is dropped and counted: workers have had it by SSE.
+/// An event that could not be written for this long is dropped and counted. Workers have already received it through
+/// SSE.
 pub const EVENT_KEPT: Duration = Duration::from_secs(60);
 
-/// Events that wait for Redis at most; beyond it the oldest are dropped and counted.
+/// The maximum number of events queued for Redis. Beyond it, the oldest are dropped and counted.
 const EVENTS_WAITING: usize = 1_000;
 
-/// Commands between two turns of the task. It takes them even while Redis is away, so they do not pile up.
+/// The capacity of the command queue. The task keeps draining it while Redis is unreachable.
 const COMMANDS_WAITING: usize = 1_024;
 
-/// Fields that one `HSCAN` walks over.
+/// The `COUNT` argument for each `HSCAN`.
 const AT_ONCE: usize = 500;
 
 #[derive(Debug, Clone)]
 pub struct RegistrySettings {
-    /// `redis://[user:password@]host:port[/db]`, or `rediss://`.
+    /// The Redis URL, as `redis://[user:password@]host:port[/db]`, or `rediss://` for TLS.
     pub url: String,
-    /// PEM file of the authorities that may vouch for a server behind `rediss://` (none: those that this machine trusts).
+    /// A PEM file with the CA certificates to trust for `rediss://`. If it is `None`, the system's trust store is used.
     pub authority: Option<PathBuf>,
     pub cluster: ClusterName,
-    /// Limit for a connection attempt and for each command.
+    /// The timeout for a connection attempt and for each command.
     pub timeout: Duration,
-    /// Events kept in the event log, about (Redis trims whole blocks of some 100).
+    /// The approximate number of events kept in the event log. Redis trims in blocks of about 100.
     pub event_log_length: usize,
-    /// Replicas that must have a lease before it counts; 0: none is waited for.
+    /// The number of replicas that must acknowledge a lease before it is valid. 0 disables waiting.
     pub wait_replicas: u32,
-    /// The inventory of pulled cameras is here.
+    /// Whether to read the inventory of pulled cameras from Redis.
     pub cameras: bool,
 }
 
-/// May a drain begin? See [`mtxfleet_node::effect::Effect::Admit`].
+/// A request for permission to start a drain. See [`mtxfleet_node::effect::Effect::Admit`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdmitRequest {
     pub drain: DrainId,
     pub node: NodeId,
     pub role: Role,
-    /// Nodes of this role that serve, as gossip knows them.
+    /// The serving nodes of this role, according to gossip.
     pub serving: Vec<NodeId>,
-    /// How many of them must be left.
+    /// The number of nodes that must remain in service.
     pub minimum: u32,
-    /// Of the plan that wants the drain; `None`: an operator does.
+    /// The token of the plan that requests the drain, or `None` if an operator requests it.
     pub plan: Option<Token>,
 }
 
-/// Another node that the registry knows, for finding peers.
+/// A node listed in the registry, which gossip can use as a seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seed {
     pub node: NodeId,
-    /// `ip:port` of its gossip.
+    /// The node's gossip address, as `ip:port`.
     pub gossip: String,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum RegistryEvent {
-    /// Redis answers and takes writes, or does not. Said once at start and at each change.
+    /// Whether Redis is responding and accepting writes. It is sent once at startup and on every change.
     Reachable(bool),
     Admission {
         drain: DrainId,
         answer: Admission,
     },
-    /// To [`RegistryHandle::lease`], with the order's role and number.
+    /// The response to [`RegistryHandle::lease`], with the request's role and number.
     Lease {
         role: Role,
         number: u64,
         answer: LeaseAnswer,
     },
-    /// To [`RegistryHandle::write_fenced`], with the number of the writes.
+    /// The response to [`RegistryHandle::write_fenced`], with the request's number.
     Fenced {
         number: Option<u64>,
         answer: FencedAnswer,
     },
-    /// A worker said something, to whichever node it concerns. May be said twice.
+    /// A worker's report, which may concern any node. The same report can be delivered twice.
     WorkerReport(WorkerReport),
-    /// What the hash of pulled cameras holds, every 5 s, and once it stands still after a change.
+    /// The contents of the camera inventory hash. It is sent every 5 s, and as soon as the hash is stable after a
+    /// change.
     Cameras(CameraFields),
-    /// Nodes that are not offline, without this one. After each connection and every 30 s.
+    /// The other nodes that are not offline. It is sent after each connection and every 30 s.
     Seeds(Vec<Seed>),
 }
 
-/// Start it with [`Registry::start`].
+/// The entry point of the registry client. See [`Registry::start`].
 #[derive(Debug)]
 pub struct Registry;
 
 impl Registry {
-    /// Starts its tasks on the current tokio runtime and returns at once, whether Redis is there or not. They end
-    /// when the last handle is dropped or the receiver is.
+    /// Spawns the registry's tasks on the current tokio runtime and returns without waiting for Redis. The tasks stop
+    /// when the last handle or the receiver is dropped.
     ///
     /// # Errors
-    /// [`OpenError`], and nothing was started.
+    /// Returns an [`OpenError`] without starting any task.
     pub fn start(settings: RegistrySettings) -> Result<(RegistryHandle, mpsc::Receiver<RegistryEvent>), OpenError> {
         let link = Link::open(&settings)?;
         let stats = Arc::clone(&link.stats);
@@ -166,7 +169,7 @@ fn spawn_while_heard(events: &mpsc::Sender<RegistryEvent>, task: impl Future<Out
     });
 }
 
-/// Gives orders to the registry. No call waits; answers come as [`RegistryEvent`]s.
+/// Sends commands to the registry without blocking. Responses arrive as [`RegistryEvent`]s.
 #[derive(Debug, Clone)]
 pub struct RegistryHandle {
     commands: mpsc::Sender<Command>,
@@ -178,49 +181,51 @@ pub struct RegistryHandle {
 }
 
 impl RegistryHandle {
-    /// Writes what changed since the last projection that Redis took. One not yet sent is replaced.
+    /// Writes the changes since the last projection that Redis accepted. A projection that has not been sent yet is
+    /// replaced.
     pub fn project(&self, projection: Projection) {
         self.projection.send_replace(Some(Arc::new(projection)));
     }
 
-    /// Asks for admission; [`RegistryEvent::Admission`] is the answer, within twice the time limit.
+    /// Requests admission for a drain. A [`RegistryEvent::Admission`] follows within twice the timeout.
     pub fn admit(&self, request: AdmitRequest) {
         let drain = request.drain.clone();
         if self.commands.try_send(Command::Admit(request)).is_err() {
-            let answer = Admission::Unreachable("too many orders to the registry are waiting".to_owned());
+            let answer = Admission::Unreachable("the registry's command queue is full".to_owned());
             let _ = self.events.try_send(RegistryEvent::Admission { drain, answer });
         }
     }
 
-    /// Asks for a lease; [`RegistryEvent::Lease`] is the answer, always, within a third of the lease's TTL.
+    /// Sends a lease request. A [`RegistryEvent::Lease`] always follows within a third of the lease's TTL.
     pub fn lease(&self, order: LeaseOrder) {
         let (role, number) = (order.role, order.number);
         if self.leases.try_send(LeaseCommand::Ask(order)).is_err() {
-            let answer = LeaseAnswer::Unreachable("too many asks for a lease are waiting".to_owned());
+            let answer = LeaseAnswer::Unreachable("the registry's lease queue is full".to_owned());
             let _ = self.events.try_send(RegistryEvent::Lease { role, number, answer });
         }
     }
 
-    /// Writes as an orchestrator; [`RegistryEvent::Fenced`] is the answer, always. Not tried again when Redis is away.
+    /// Performs a write that requires the orchestrator's term to be the latest. A [`RegistryEvent::Fenced`] always
+    /// follows. The write is not retried if Redis is unreachable.
     pub fn write_fenced(&self, writes: FencedWrites) {
         let number = writes.number;
         if self.commands.try_send(Command::Fenced(writes)).is_err() {
-            let answer = FencedAnswer::Unreachable("too many orders to the registry are waiting".to_owned());
+            let answer = FencedAnswer::Unreachable("the registry's command queue is full".to_owned());
             let _ = self.events.try_send(RegistryEvent::Fenced { number, answer });
         }
     }
 
-    /// Frees the place that admission gave. When Redis is away, it is freed once it is back.
+    /// Releases the node's drain slot. If Redis is unreachable, the slot is released after it reconnects.
     pub fn release(&self, node: NodeId) {
-        // A place that is never given back blocks other drains: this order waits for its turn.
+        // A leaked slot would block other drains, so wait for room in the queue instead of dropping this command.
         if let Err(mpsc::error::TrySendError::Full(release)) = self.commands.try_send(Command::Release(node)) {
             let commands = self.commands.clone();
             tokio::spawn(async move { commands.send(release).await });
         }
     }
 
-    /// Publishes an event and appends it to the event log; the record of a drain goes to the drain records too.
-    /// At least once: after a time-out it is written again, with the same id.
+    /// Publishes an event and appends it to the event log. The record of a finished drain is also appended to the drain
+    /// records. Delivery is at least once, because an event is written again with the same ID after a timeout.
     pub fn announce(&self, event: &FleetEvent) {
         let sent = QueuedEvent::new(event).map(|queued| self.commands.try_send(Command::Announce(queued)));
         if !matches!(sent, Some(Ok(()))) {
@@ -228,14 +233,14 @@ impl RegistryHandle {
         }
     }
 
-    /// Waits until everything ordered before is written, at most `within`. True when it is.
+    /// Waits up to `within` for all earlier commands to be written, and returns whether they were.
     pub async fn flush(&self, within: Duration) -> bool {
         let flushed =
             async { flush(&self.leases, LeaseCommand::Flush).await && flush(&self.commands, Command::Flush).await };
         tokio::time::timeout(within, flushed).await.unwrap_or(false)
     }
 
-    /// For who wants to see them.
+    /// Returns a reader for the workers' records in Redis.
     pub fn worker_records(&self) -> RecordsInRedis {
         self.workers.clone()
     }
@@ -245,7 +250,7 @@ impl RegistryHandle {
     }
 }
 
-/// Waits until a task has done all that it was told before. False: it has ended.
+/// Waits until a task has processed all earlier commands. Returns false if the task has stopped.
 async fn flush<C>(commands: &mpsc::Sender<C>, command: fn(oneshot::Sender<()>) -> C) -> bool {
     let (done, wait) = oneshot::channel();
     commands.send(command(done)).await.is_ok() && wait.await.is_ok()
@@ -260,12 +265,12 @@ enum Command {
     Flush(oneshot::Sender<()>),
 }
 
-/// An event on its way to Redis.
+/// An event that is waiting to be written to Redis.
 #[derive(Debug)]
 struct QueuedEvent {
     since: tokio::time::Instant,
     json: String,
-    /// The record, when the event ends a drain.
+    /// The drain record, if the event ends a drain.
     record: Option<String>,
 }
 
@@ -279,7 +284,7 @@ impl QueuedEvent {
     }
 }
 
-/// What each task needs to talk to Redis.
+/// The client, keys and counters that every task needs to talk to Redis.
 #[derive(Debug, Clone)]
 struct Link {
     redis: Redis,
@@ -295,7 +300,7 @@ impl Link {
         Ok(Self { redis, keys, timeout: settings.timeout, stats: Arc::default() })
     }
 
-    /// To the server that has the fleet's keys. Time limits are put around each command (see `within`).
+    /// Connects to the server that holds the fleet's keys. Each command has its own timeout (see `within`).
     async fn connect(&self) -> Result<MultiplexedConnection, ConnectError> {
         self.redis.connect(&self.keys.nodes(), self.timeout).await
     }
@@ -308,7 +313,7 @@ impl Link {
         within(self.timeout, command.query_async(connection)).await
     }
 
-    /// Hands the fields of a hash to `take` in parts, for as long as that wants more.
+    /// Scans a hash and passes each batch of fields to `take`, until `take` returns false.
     async fn scan(
         &self,
         connection: &mut MultiplexedConnection,
@@ -326,15 +331,15 @@ impl Link {
         }
     }
 
-    /// Redis's clock, in milliseconds since 1970.
+    /// Returns the time on the Redis clock, in milliseconds since the Unix epoch.
     async fn redis_now(&self, connection: &mut MultiplexedConnection) -> Result<u64, ConnectError> {
         let (seconds, micros): (u64, u64) = self.ask(connection, &redis::cmd("TIME")).await?;
         Ok(seconds * 1_000 + micros / 1_000)
     }
 }
 
-/// Pauses between connection attempts: doubled up to 2 s, so that a Redis that comes back is found soon, and spread
-/// so that the agents of a fleet do not come back in one instant.
+/// Exponential backoff between connection attempts. The limit of 2 s ensures that a recovered Redis is found quickly,
+/// and jitter keeps the agents from reconnecting all at once.
 #[derive(Debug)]
 struct Backoff {
     next: Duration,

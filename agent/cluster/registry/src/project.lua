@@ -1,16 +1,18 @@
--- Writes one node's projection: its record, its streams and legs, and peers that it has found dead.
+-- Writes one node's projection: its own record, its streams and legs, and the peers that it has declared dead.
 --
 -- KEYS  1 schema  2 nodes  3 streams  4 legs  5 drains-under-way  6 workers  7 emptied
--- ARGV  schema, forget after (ms: records that nobody has refreshed for so long are removed), node, the node record as
---       last written (or ''), full ('1': remove whatever of this node is not listed), release ('1': free this node's
---       place among the drains under way), recorded ('1': this node's record must be there), how long workers are to learn
---       that Redis has lost everything (ms), the new node record, then lists, each led by its number of items:
+-- ARGV  schema, maximum age of an unrefreshed record (ms), node, the node record as last written (or ''),
+--       full ('1': remove this node's entries that are not listed),
+--       release ('1': release this node's drain slot),
+--       recorded ('1': this node's record is expected to exist),
+--       TTL of the marker that tells workers that Redis lost its data (ms), the new node record,
+--       then five lists, each preceded by its length:
 --         streams to set (name, record), streams to remove (name),
 --         legs to set (leg, record), legs to remove (leg), dead peers (node, record)
--- Returns {'resync'} when the node record is not what this node wrote last (Redis lost it, or another node took this
---       one for dead): nothing was written, and everything has to be sent again. Otherwise {'ok', highest schema seen,
---       entries that could not be read, '1' when Redis has lost everything, names of streams that stay with another node,
---       whose claim is better}.
+-- Returns {'resync'} if the stored node record is not the one last written, because Redis lost it or another node
+--       declared this node dead. Nothing is written, and the caller must send everything again.
+--       Otherwise returns {'ok', highest schema seen, number of unreadable entries, '1' if Redis had lost its data,
+--       names of the streams for which another node has a better claim}.
 
 local next_arg = 0
 local function take()
@@ -30,7 +32,7 @@ end
 
 local schema, forget_after, node, expected = take(), tonumber(take()), take(), take()
 local full, release, recorded = take() == '1', take() == '1', take() == '1'
-local tell_for, record = take(), take()
+local marker_ttl, record = take(), take()
 
 if not full and (redis.call('HGET', KEYS[2], node) or '') ~= expected then
     return { 'resync' }
@@ -42,13 +44,13 @@ if highest < tonumber(schema) then
     highest = tonumber(schema)
 end
 
--- By whichever clock is behind: one that is wrong must not make everybody else's records old.
+-- Measure ages against the earlier of the two clocks, so that one wrong clock cannot make all other records look old.
 local now = redis.call('TIME')
 local updated = tonumber((decode(record) or {}).updated) or 0
--- The record of a node whose clock is far behind is forgotten for its age.
-local is_right = math.abs(tonumber(now[1]) * 1000 - updated) < forget_after
-local emptied = recorded and is_right and redis.call('HEXISTS', KEYS[2], node) == 0
-if emptied then redis.call('SET', KEYS[7], now[1] .. '000', 'PX', tell_for) end
+-- If the node's clock is far behind, its record may have expired by age, which is no evidence of data loss.
+local clocks_agree = math.abs(tonumber(now[1]) * 1000 - updated) < forget_after
+local emptied = recorded and clocks_agree and redis.call('HEXISTS', KEYS[2], node) == 0
+if emptied then redis.call('SET', KEYS[7], now[1] .. '000', 'PX', marker_ttl) end
 now = math.min(tonumber(now[1]) * 1000, updated)
 local function age(old) return now - (tonumber(old.updated) or now) end
 
@@ -57,8 +59,8 @@ if release then redis.call('HDEL', KEYS[5], node) end
 
 local result = { 'ok', highest, 0, emptied and '1' or '' }
 
--- Agents refresh their records each second. Who has not for a minute may have died while Redis was away, and nobody may
--- ever say so.
+-- Agents refresh their records every second. An owner that has not done so for a minute may have died while Redis was
+-- unreachable, in which case no other node may ever report it.
 local refreshed = {}
 local function is_refreshed(owner)
     if refreshed[owner] == nil then
@@ -68,7 +70,7 @@ local function is_refreshed(owner)
     return refreshed[owner]
 end
 
--- Of two claims the one whose bytes grow, then the one of the later generation; clocks are never compared.
+-- A claim whose stream is flowing wins, and then the higher generation. Clocks are never compared.
 local function is_better(old, new)
     if not is_refreshed(old.owner or '') then return false end
     local old_flows, new_flows = old.flowing == true, new.flowing == true
@@ -113,13 +115,13 @@ for _ = 1, times() do
     any_dead = true
 end
 
--- The whole table is walked only on a first write and when a peer has died.
+-- Whole tables are scanned only on a full write and when a peer has died.
 local function sweep(key, holder, kept)
     local entries = redis.call('HGETALL', key)
     for i = 1, #entries, 2 do
         local name, old = entries[i], decode(entries[i + 1])
-        local of_nobody = old and redis.call('HEXISTS', KEYS[2], old[holder] or '') == 0
-        if old and (of_nobody or dead[old[holder]] or (full and old[holder] == node and not kept[name])) then
+        local is_orphan = old and redis.call('HEXISTS', KEYS[2], old[holder] or '') == 0
+        if old and (is_orphan or dead[old[holder]] or (full and old[holder] == node and not kept[name])) then
             redis.call('HDEL', key, name)
         end
     end

@@ -1,4 +1,5 @@
-//! What changed between the projection that Redis holds and the one it should hold. Pure.
+//! Computes the difference between the projection that Redis holds and the one that it should hold, so that only
+//! changes are written. This module does no I/O.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -6,37 +7,38 @@ use std::sync::Arc;
 use mtxfleet_node::effect::Projection;
 use mtxfleet_wire::{LegRecord, NodeRecord, StreamRecord};
 
-/// What Redis took last; records by their names.
+/// The records that Redis last accepted, keyed by name.
 #[derive(Debug, Default)]
 pub(super) struct Written {
     /// The projection that Redis holds.
     pub held: Option<Arc<Projection>>,
-    /// The node record, as written; empty before the first.
+    /// The node record as last written, or an empty string before the first write.
     pub node: String,
     streams: HashMap<String, StreamRecord>,
-    /// The list that `streams` is the whole of, so that the same one is not compared each second.
+    /// The list from which `streams` was built, if Redis accepted all of it. It avoids comparing an unchanged list
+    /// every second.
     all_of: Option<Arc<[StreamRecord]>>,
     legs: HashMap<String, LegRecord>,
     offline: HashMap<String, NodeRecord>,
 }
 
-/// What to send. Borrows from the projection.
+/// The changes to send. They borrow from the projection.
 pub(super) struct Delta<'a> {
     pub node: String,
     pub streams: Changes<'a, StreamRecord>,
     pub legs: Changes<'a, LegRecord>,
-    /// Nobody removes these records.
+    /// The records of dead peers. Removals from this list are not sent.
     pub offline: Changes<'a, NodeRecord>,
 }
 
-/// Of records of one kind.
+/// The changes to one kind of record.
 pub(super) struct Changes<'a, R> {
     pub set: Vec<(&'a str, &'a R)>,
     pub remove: Vec<String>,
 }
 
 impl Written {
-    /// `None` when Redis holds it already.
+    /// Returns the changes needed to reach `wanted`, or `None` if Redis already holds it.
     pub(super) fn delta<'a>(&self, wanted: &'a Projection) -> Option<Delta<'a>> {
         let node = json(&wanted.node);
         let streams = match &self.all_of {
@@ -49,7 +51,7 @@ impl Written {
         (!is_held).then_some(Delta { node, streams, legs, offline })
     }
 
-    /// Redis took the `delta` of `wanted`, all but the streams in `kept_by_others`, which will be offered again.
+    /// Records that Redis accepted `delta`. The streams in `kept_by_others` were not written and will be sent again.
     pub(super) fn took(&mut self, wanted: &Arc<Projection>, delta: Delta<'_>, kept_by_others: &[String]) {
         (self.held, self.node) = (Some(Arc::clone(wanted)), delta.node);
         delta.streams.apply(&mut self.streams);
@@ -82,5 +84,5 @@ impl<'a, R: Clone + PartialEq> Changes<'a, R> {
 
 pub(super) fn json(record: &impl serde::Serialize) -> String {
     serde_json::to_string(record)
-        .expect("records have names for keys, and a figure that is no number is written as null")
+        .expect("records have string keys, and non-finite numbers serialize as null")
 }

@@ -1,4 +1,4 @@
-//! What workers report, read from their capped stream over a connection of its own, since the read blocks.
+//! Reads worker reports from their capped Redis stream. The task has its own connection because the read blocks.
 
 use std::time::Duration;
 
@@ -9,26 +9,27 @@ use tokio::sync::mpsc;
 use super::stats::add;
 use super::{Backoff, ConnectError, Link, RegistryEvent, within};
 
-/// How long one read blocks. Longer would find a Redis that hangs later.
+/// How long one read blocks. A longer time would delay noticing that Redis has hung.
 const BLOCK: Duration = Duration::from_secs(5);
 
-/// Where reading starts: an agent that was killed in a drain and resumes it must not miss what came meanwhile.
+/// How far back reading starts. An agent that restarts during a drain must not miss the reports sent in the meantime.
 const LOOK_BACK: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(link: Link, events: mpsc::Sender<RegistryEvent>) {
     let mut last = None;
     let mut backoff = Backoff::new();
     loop {
-        // The task that reports reachability says what is wrong; saying it here too would say it twice.
+        // The main task already reports connection errors.
         let _ = follow(&link, &events, &mut last, &mut backoff).await;
         tokio::time::sleep(backoff.pause()).await;
     }
 }
 
-/// Position in the stream: milliseconds since 1970 by Redis's clock, and a sequence number.
+/// A position in the stream, as milliseconds since the Unix epoch on the Redis clock and a sequence number.
 type Position = (u64, u64);
 
-/// Reads until something fails. `last` is the last entry read, kept over connections so that none is missed.
+/// Reads reports until an error occurs. `last` is the last entry read, and is kept across connections so that no entry
+/// is missed.
 async fn follow(
     link: &Link,
     events: &mpsc::Sender<RegistryEvent>,
@@ -38,7 +39,7 @@ async fn follow(
     let mut connection = link.connect().await?;
     let now = link.redis_now(&mut connection).await?;
     backoff.reset();
-    // A position ahead of Redis's clock is of a Redis that is gone, with another clock.
+    // A position ahead of the Redis clock came from a previous server with a different clock.
     let start = last.filter(|(ms, _)| *ms <= now).unwrap_or((now.saturating_sub(LOOK_BACK.as_millis() as u64), 0));
     *last = Some(start);
     let key = link.keys.worker_reports();

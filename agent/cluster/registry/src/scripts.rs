@@ -1,4 +1,4 @@
-//! The Lua scripts and how they are called. Redis runs each as one step.
+//! Calls the registry's Lua scripts and parses their replies. Redis runs each script atomically.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -12,42 +12,42 @@ use redis::{RedisResult, Script, ScriptInvocation};
 use super::AdmitRequest;
 use super::projection::{Delta, json};
 
-/// When an admitted drain of a node that no longer serves is forgotten. Long after the slowest agent has heard by
-/// gossip that the node does not serve.
+/// How long an unreleased drain slot is kept. This is far longer than any agent needs to learn from gossip that the
+/// node has stopped serving.
 const FORGET_AFTER: Duration = Duration::from_secs(3_600);
 
-/// About so many are kept: one that begins a run of equal ones each.
+/// The approximate number of decisions kept in the log. Only the first of a run of identical decisions is logged.
 const DECISIONS_KEPT: u64 = 1_000;
 
-/// Records of nodes and of workers that nobody has refreshed for so long are removed: groups that grow and shrink would
-/// leave a ghost for every instance they ever had, and a node that died while Redis was away would seem to live.
+/// Node and worker records that have not been refreshed for this long are removed. Otherwise autoscaling would leave a
+/// record for every past instance, and a node that died while Redis was unreachable would appear to be alive.
 pub(super) const GHOST_AFTER: Duration = Duration::from_secs(24 * 3_600);
 
 static PROJECT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("project.lua")));
 static ADMIT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("admit.lua")));
 static FENCED: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("fenced.lua")));
 
-/// How a delta is to be applied.
+/// The options for writing a delta.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WriteMode<'a> {
-    /// The node record as last written.
+    /// The node record as last written, which Redis must still hold.
     pub expected: &'a str,
-    /// Remove whatever of this node is not listed.
+    /// Whether to remove this node's entries that the delta does not list.
     pub full: bool,
-    /// Free this node's place among the drains under way.
+    /// Whether to release this node's drain slot.
     pub release: bool,
-    /// This node's record must be there, unless Redis has lost everything.
+    /// Whether this node's record is expected to exist. If it is missing, Redis has lost its data.
     pub recorded: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Projected {
-    /// Redis does not hold what was last written; send everything.
+    /// Redis does not hold what was last written, so everything must be sent again.
     Resync,
     Ok {
         highest_schema: u64,
         unreadable: u64,
-        /// It had lost everything.
+        /// Whether Redis had lost all its data.
         emptied: bool,
         kept_by_others: Vec<String>,
     },
@@ -59,12 +59,12 @@ pub(super) enum Admitted {
     Below {
         left: u32,
     },
-    /// The plan that wants it is not of the latest term, which is this.
+    /// The requesting plan is not from the latest term, whose epoch is `epoch`.
     Superseded {
         epoch: u64,
     },
     Late,
-    /// What this node wrote is gone.
+    /// This node's record is missing, so Redis may have lost the drain slots too.
     Emptied,
 }
 
@@ -99,8 +99,8 @@ pub(super) async fn project(
     }
 }
 
-/// `not_after`: Redis's own clock in milliseconds since 1970, after which nobody waits for the answer. `recorded` as in
-/// [`WriteMode`].
+/// Runs the admission script. `not_after` is the caller's deadline on the Redis clock, in milliseconds since the Unix
+/// epoch. `recorded` is described in [`WriteMode`].
 pub(super) async fn admit(
     connection: &mut MultiplexedConnection,
     keys: &RegistryKeys,
@@ -159,5 +159,5 @@ fn number(answer: &[String], at: usize) -> u64 {
 }
 
 pub(super) fn odd(script: &'static str) -> redis::RedisError {
-    (redis::ErrorKind::UnexpectedReturnType, "a script answered oddly", script.to_owned()).into()
+    (redis::ErrorKind::UnexpectedReturnType, "unexpected reply from a script", script.to_owned()).into()
 }

@@ -1,4 +1,4 @@
-//! `[registry]`: where the outside world sees the fleet.
+//! Reads the `[registry]` section of the configuration and starts the Redis client with it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 use super::{Registry, RegistryEvent, RegistryHandle, RegistrySettings};
 
-/// `[registry]`.
+/// The parsed `[registry]` section.
 #[derive(Debug, Clone)]
 pub struct RegistrySection {
     pub url: Option<Secret>,
@@ -25,10 +25,11 @@ pub struct RegistrySection {
 }
 
 impl RegistrySection {
-    /// `None` where there is none; `has_cameras`: the inventory of pulled cameras is there.
+    /// Starts the registry client, or returns `None` if no URL is configured. `has_cameras` enables reading the camera
+    /// inventory from Redis.
     ///
     /// # Errors
-    /// As [`Registry::start`].
+    /// Returns the errors of [`Registry::start`].
     pub fn start(
         &self,
         cluster: &ClusterName,
@@ -49,17 +50,18 @@ impl RegistrySection {
 }
 
 pub fn registry(section: &Section<'_>) -> RegistrySection {
-    section.about("[Redis](registry.md), where orchestrators are elected and the outside world sees the fleet.");
+    section.about("The [Redis](registry.md) server that elects orchestrators and publishes the fleet's state to other programs.");
     let url = section
         .key(
             "url",
-            "`redis://[USER:PASSWORD@]HOST:PORT[/DB]`, `rediss://` for TLS, or [Sentinels](registry.md); write an \
-             `@` in the password as `%40`. Without it the fleet works by gossip alone.",
+            "The Redis URL: `redis://[USER:PASSWORD@]HOST:PORT[/DB]`, `rediss://` for TLS, or a list of \
+             [Sentinels](registry.md). Write an `@` in the password as `%40`. Without a URL, the fleet uses \
+             only gossip.",
         )
         .optional("redis://10.0.0.5:6379", |text| {
-            // The text is not repeated in the error: it may hold a password.
-            let wrong = "is no Redis address; write for example \"redis://10.0.0.5:6379\", rediss:// for TLS, or \
-                     redis+sentinel://HOST:PORT,HOST:PORT/NAME";
+            // Do not repeat the value in the error, because it may contain a password.
+            let wrong = "is not a Redis URL; use a URL such as \"redis://10.0.0.5:6379\", rediss:// for TLS, or \
+             redis+sentinel://HOST:PORT,HOST:PORT/NAME";
             let scheme = text.split_once("://").map(|(scheme, _)| scheme.strip_suffix("+sentinel").unwrap_or(scheme));
             let fits = matches!(scheme, Some("redis" | "rediss")) && Redis::open(text, None).is_ok();
             if fits { Ok(Secret::new(text)) } else { Err(wrong.to_owned()) }
@@ -67,14 +69,14 @@ pub fn registry(section: &Section<'_>) -> RegistrySection {
     let authority = section
         .key(
             "authority",
-            "Who may vouch for a server behind `rediss://`, in PEM, in the place of those that this machine \
-             trusts; read again for each connection. A self-signed certificate needs \
+            "A PEM file with the CA certificates to trust for `rediss://`, instead of the system's trust \
+             store. It is read again for each connection. A self-signed certificate needs \
              `basicConstraints=critical,CA:FALSE` and a `subjectAltName`.",
         )
         .optional("/etc/mtxfleet/redis-ca.pem", |text| path(text).map(|path| section.folder().join(path)));
     if let Some(file) = authority.as_ref().filter(|_| section.are_good(&["url"])) {
         match url.as_ref().map(|url| Redis::open(url.expose(), Some(file))) {
-            None => section.refuse("authority", "does nothing without registry.url; write that, or take it away"),
+            None => section.refuse("authority", "has no effect without registry.url; set the URL or remove this key"),
             Some(opened) => _ = opened.map_err(|error| section.refuse("authority", error.to_string())),
         }
     }
@@ -82,33 +84,36 @@ pub fn registry(section: &Section<'_>) -> RegistrySection {
         url,
         authority,
         timeout: section
-            .key("timeout", "Bound on a connection attempt and on each command.")
+            .key("timeout", "The timeout for a connection attempt and for each command.")
             .duration("2s", "100ms"..="1m"),
-        event_log_length: section.key("event_log_length", "Events kept, about.").integer(10_000, 100..=10_000_000)
+        event_log_length: section.key("event_log_length", "The approximate number of events kept in the event log.").integer(10_000, 100..=10_000_000)
             as usize,
         lease_ttl: section
             .key(
                 "lease_ttl",
-                "How long an orchestrator's lease lasts, alike on all nodes: a killed one is followed within this and \
-                 a second. With a `[cloud]` 5 s at least.",
+                "How long an orchestrator's lease lasts. Use the same value on all nodes. If the \
+                 orchestrator crashes, another takes over within this time plus one second. With a \
+                 `[cloud]` section, the minimum is 5 s.",
             )
             .duration("6s", "1s"..="1m"),
         wait_replicas: section
             .key(
                 "wait_replicas",
-                "Replicas that must have a lease before its holder acts. Set 1 where Redis fails over by itself and \
-                 has two replicas: with one, nobody leads while that is away.",
+                "The number of Redis replicas that must acknowledge a lease before its holder acts. Set it \
+                 to 1 if Redis fails over automatically and has two replicas. With only one replica, there \
+                 is no orchestrator while that replica is down.",
             )
             .integer(0, 0..=16) as u32,
     }
 }
 
-/// Nobody begins a call to a cloud that might outlast the lease: with a shorter one nothing would ever be launched.
+/// Rejects a lease TTL that is too short for cloud calls. A call is never started if it could outlast the lease, so
+/// with a shorter TTL no instance would ever be launched.
 pub fn lease_outlasts_calls(section: &Section<'_>, registry: &RegistrySection) {
-    // It is renewed every quarter of it, and Redis may take a moment.
+    // The lease is renewed every quarter of its TTL, and the renewal itself takes some time.
     let least = CALL_WITHIN + Duration::from_secs(2);
     if registry.lease_ttl < least {
-        let why = format!("must be {}s or longer where a [cloud] is: its calls take a part of it", least.as_secs());
+        let why = format!("must be {}s or longer with a [cloud] section, because each cloud call must finish within the lease", least.as_secs());
         section.refuse("lease_ttl", why);
     }
 }

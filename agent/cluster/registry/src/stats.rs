@@ -1,4 +1,4 @@
-//! What the registry counts, for `/metrics`, and what ails it, for the verdict.
+//! The registry's counters for `/metrics`, and its current problem for the health summary.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,30 +10,30 @@ use mtxfleet_sys::figures::Collector;
 use mtxfleet_sys::last_error::Finder;
 use mtxfleet_wire::NodeId;
 
-/// Leases and admissions take a few answers each.
+/// Redis is reported as slow if a response takes this long. Leases and admissions each need several round trips.
 const SLOW: Duration = Duration::from_millis(500);
 
-/// Counted since the agent started.
+/// Counters since the agent started.
 #[derive(Debug, Default)]
 pub struct RegistryStats {
     pub reachable: AtomicBool,
     pub connections: AtomicU64,
-    /// Commands that failed or timed out, connection attempts among them.
+    /// Commands and connection attempts that failed or timed out.
     pub failures: AtomicU64,
     pub projections: AtomicU64,
-    /// Projections sent whole: after a connection, or since Redis did not hold what was last written.
+    /// Projections that were sent in full, after a new connection or because Redis did not hold the last write.
     pub full_projections: AtomicU64,
     pub events_written: AtomicU64,
-    /// Events given up: too old, or too many waiting.
+    /// Events that were dropped because they were too old or the queue was full.
     pub events_dropped: AtomicU64,
     pub worker_reports: AtomicU64,
-    /// Records in Redis that could not be read, or have a newer schema.
+    /// Records in Redis that could not be parsed or have a newer schema.
     pub records_skipped: AtomicU64,
     finding: Mutex<Option<(&'static Kind, String)>>,
 }
 
 impl RegistryStats {
-    /// Why Redis is away, or that it is slow.
+    /// Returns a callback that reports whether Redis is unreachable or slow.
     pub fn finder(self: &Arc<Self>, node: NodeId) -> Finder {
         let stats = Arc::clone(self);
         Box::new(move || {
@@ -47,7 +47,7 @@ impl RegistryStats {
     }
 
     pub(super) fn answered_after(&self, time: Duration) {
-        let why = || (&kinds::REDIS_SLOW, format!("an answer takes more than {} ms", SLOW.as_millis()));
+        let why = || (&kinds::REDIS_SLOW, format!("responses take more than {} ms", SLOW.as_millis()));
         self.note((time >= SLOW).then(why));
     }
 
@@ -55,7 +55,7 @@ impl RegistryStats {
         *self.finding.lock().unwrap_or_else(PoisonError::into_inner) = finding;
     }
 
-    /// For `/metrics`.
+    /// Returns a callback that collects these counters for `/metrics`.
     pub fn collector(self: &Arc<Self>) -> Collector {
         let stats = Arc::clone(self);
         Box::new(move || {
@@ -78,16 +78,16 @@ figures! {
     FIGURES;
     counter CONNECTIONS = "mtxfleet_registry_connections_total", "Connections made to Redis.";
     counter FAILURES = "mtxfleet_registry_failures_total",
-        "Commands of Redis and connection attempts that failed or timed out.";
-    counter PROJECTIONS = "mtxfleet_registry_projections_total", "Projections written to Redis.";
+        "Redis commands and connection attempts that failed or timed out.";
+    counter PROJECTIONS = "mtxfleet_registry_projections_total", "Updates of this node's state written to Redis.";
     counter FULL = "mtxfleet_registry_full_projections_total",
-        "Projections written whole: after a connection, or since Redis had lost writes.";
-    counter WRITTEN = "mtxfleet_registry_events_written_total", "Events published and logged.";
+        "Full rewrites of this node's state, after a new connection or because Redis lost writes.";
+    counter WRITTEN = "mtxfleet_registry_events_written_total", "Events published and appended to the event log.";
     counter DROPPED = "mtxfleet_registry_events_dropped_total",
-        "Events given up: older than 60 s, or too many waiting.";
-    counter REPORTS = "mtxfleet_registry_worker_reports_total", "Reports of workers read.";
+        "Events dropped because they were older than 60 s or the queue was full.";
+    counter REPORTS = "mtxfleet_registry_worker_reports_total", "Worker reports read from Redis.";
     counter SKIPPED = "mtxfleet_registry_records_skipped_total",
-        "Records that could not be read, or have a newer schema.";
+        "Records that could not be parsed or have a newer schema.";
 }
 
 pub(super) fn add(counter: &AtomicU64, more: u64) {

@@ -1,4 +1,5 @@
-//! The task that owns the connection for writing: connects, writes, answers, says whether Redis is there.
+//! The registry's main task, which owns the connection used for writes. It writes projections and events, runs
+//! admissions and fenced writes, and reports whether Redis is reachable.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,23 +24,24 @@ use super::{
     within,
 };
 
-/// An idle connection is tried this often, so that a Redis that went away unseen is missed.
+/// The interval at which an idle connection is pinged, so that an outage is noticed.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
-/// How often the list of nodes is read.
+/// The interval at which the list of nodes is read.
 const SEEDS_EVERY: Duration = Duration::from_secs(30);
-/// A write of everything also removes what nobody has refreshed for long.
+/// The interval between full writes, which also remove stale records.
 const WHOLE_EVERY: Duration = Duration::from_secs(3_600);
 
-/// Once Redis was emptied, gossip has told of all drains under way after so long, by far.
+/// After Redis loses its data, no drain is admitted for this long. By then, gossip has announced every drain in
+/// progress.
 const DRAINS_KNOWN_AFTER: Duration = Duration::from_secs(3);
 
-/// Events written in one round trip.
+/// The maximum number of events written in one round trip.
 const EVENTS_AT_ONCE: usize = 64;
 
-const LATE: &str = "an admission reached Redis too late; its clock may have jumped";
+const LATE: &str = "an admission request reached Redis after its deadline; the Redis clock may have jumped";
 
-/// Records of drains kept.
+/// The approximate number of drain records kept.
 const DRAIN_RECORDS: usize = 1_000;
 
 pub(super) struct Task {
@@ -51,25 +53,25 @@ pub(super) struct Task {
 
     state: LinkState,
     backoff: Backoff,
-    /// What was last said by [`RegistryEvent::Reachable`].
+    /// The last value sent as [`RegistryEvent::Reachable`].
     said: Option<bool>,
-    /// Why it is away, as last warned of; empty while it is there.
+    /// The last error that was logged. It is empty while Redis is reachable.
     told: String,
 
     written: Written,
     events: VecDeque<QueuedEvent>,
     flushes: Vec<oneshot::Sender<()>>,
-    /// This agent was admitted and has not released its place.
+    /// Whether this agent holds a drain slot that it has not released.
     admitted: bool,
-    /// A place that could not be freed yet.
+    /// The node whose drain slot still has to be released.
     release: Option<NodeId>,
-    /// Said once: Redis lets this agent publish nothing.
+    /// Whether the missing permission to publish has already been logged.
     may_not_publish: bool,
-    /// When it was found without what this node had written.
+    /// When Redis was last found to have lost this node's data.
     emptied: Option<Instant>,
-    /// When this node's record was written last, over whatever connection.
+    /// When this node's record was last written, on any connection.
     recorded: Option<Instant>,
-    /// By which policy Redis deletes keys, as it was last warned of.
+    /// The eviction policy that was last logged as a warning.
     evicts: Option<String>,
 }
 
@@ -80,9 +82,9 @@ enum LinkState {
 
 struct Up {
     connection: MultiplexedConnection,
-    /// Redis's clock in ms since 1970 at an instant of ours.
+    /// A reading of the Redis clock in milliseconds since the Unix epoch, and the local instant when it was taken.
     clock: (u64, Instant),
-    /// Nothing has been written whole over this connection yet.
+    /// Whether the next projection must be a full write.
     fresh: bool,
     written_whole: Instant,
     answered: Instant,
@@ -90,7 +92,7 @@ struct Up {
 }
 
 impl Up {
-    /// Redis's clock now, as far as it is known.
+    /// Estimates the current time on the Redis clock.
     fn redis_ms(&self) -> u64 {
         let (redis_ms, at) = self.clock;
         redis_ms + at.elapsed().as_millis() as u64
@@ -168,7 +170,7 @@ impl Task {
         }
     }
 
-    /// Connects, or looks whether Redis is still there.
+    /// Runs the periodic work: reconnects, reads the seeds, or pings Redis.
     async fn due(&mut self) {
         let now = Instant::now();
         let result = match &mut self.state {
@@ -196,7 +198,8 @@ impl Task {
         Ok(())
     }
 
-    /// Redis is there once it has taken all of it: one that answers and takes no events would be back ten times a second.
+    /// Writes everything that is pending. Redis is reported as reachable only after all writes succeed. Otherwise a
+    /// server that responds but rejects events would flap ten times a second.
     async fn write_what_waits(&mut self) {
         loop {
             let LinkState::Up(_) = &self.state else { return };
@@ -218,14 +221,14 @@ impl Task {
         }
     }
 
-    /// The newest projection, unless Redis holds it.
+    /// Returns the newest projection if Redis does not hold it yet.
     fn not_held(&self) -> Option<Arc<Projection>> {
         let newest = self.newest.borrow();
         let held = matches!((&*newest, &self.written.held), (Some(newest), Some(held)) if Arc::ptr_eq(newest, held));
         newest.as_ref().filter(|_| !held).map(Arc::clone)
     }
 
-    /// Nobody removes a record that is younger.
+    /// Whether this node's record must still exist, because it was written too recently to have been removed as stale.
     fn has_record(&self) -> bool {
         self.recorded.is_some_and(|at| at.elapsed() < GHOST_AFTER)
     }
@@ -237,8 +240,8 @@ impl Task {
             self.written.held = Some(Arc::clone(wanted));
             return Ok(());
         };
-        // A node in service that was not admitted has no drain: a place in its name is from before it lost its disk,
-        // or from an admission whose answer never came.
+        // An active node that was not admitted has no drain. Any slot in its name is left over from before it lost its
+        // state, or from an admission whose response was lost.
         let release = up.fresh && !self.admitted && wanted.node.state == NodeState::Active;
         let mode = WriteMode { expected: &self.written.node, full: up.fresh, release, recorded };
         let node = &wanted.node.node;
@@ -248,14 +251,14 @@ impl Task {
         self.link.stats.answered_after(asked.elapsed());
         match projected {
             Projected::Resync => {
-                tracing::warn!("Redis does not hold what this node wrote last; everything is written again");
+                tracing::warn!("Redis does not hold this node's last write; writing everything again");
                 self.emptied = Some(Instant::now());
                 self.write_all_again();
             }
             Projected::Ok { highest_schema, unreadable, emptied, kept_by_others } => {
                 if emptied {
                     tracing::warn!(
-                        "Redis had lost everything, perhaps checkpoints of workers and drains under way, too"
+                        "Redis lost all its data, possibly including worker checkpoints and drains in progress"
                     );
                     self.emptied = Some(Instant::now());
                 }
@@ -290,7 +293,8 @@ impl Task {
         Ok(())
     }
 
-    /// Log first, then publish: whoever hears of an event finds it in the log.
+    /// Writes a batch of events. They are logged before they are published, so that a subscriber always finds an event
+    /// in the log.
     async fn write_events(&mut self) -> Result<(), ConnectError> {
         self.forget_old_events();
         let LinkState::Up(up) = &mut self.state else { return Ok(()) };
@@ -312,11 +316,12 @@ impl Task {
         }
         within(self.link.timeout, written.query_async::<()>(&mut up.connection)).await?;
         match within(self.link.timeout, published.query_async::<()>(&mut up.connection)).await {
-            // A user of Redis 7 may use no channel unless told so. The log has the events, and agents tell workers.
+            // A Redis 7 user has no channel permissions by default. The events are still in the log, and agents notify
+            // workers directly.
             Err(ConnectError::Redis(error)) if error.code() == Some("NOPERM") => {
                 if !std::mem::replace(&mut self.may_not_publish, true) {
                     let allow = format!("ACL SETUSER NAME &{channel}");
-                    tracing::warn!(%error, "Redis does not let this agent publish events; allow it, with `{allow}`");
+                    tracing::warn!(%error, "Redis does not allow this agent to publish events; allow it with `{allow}`");
                 }
             }
             result => {
@@ -330,7 +335,7 @@ impl Task {
     }
 
     async fn admit(&mut self, request: &AdmitRequest) -> Admission {
-        // Whatever has been known for a moment decides: an answer to a connection attempt that is due now is one.
+        // If a reconnection attempt is due, make it now, so that the decision uses the current state of the connection.
         if matches!(&self.state, LinkState::Down { retry, .. } if *retry <= Instant::now()) {
             self.due().await;
         }
@@ -362,7 +367,7 @@ impl Task {
                 if self.emptied.is_none_or(|at| at.elapsed() >= DRAINS_KNOWN_AFTER) {
                     self.emptied = Some(Instant::now());
                 }
-                Admission::Unreachable("Redis was emptied, and with it which drains are under way".to_owned())
+                Admission::Unreachable("Redis lost its data, including the list of drains in progress".to_owned())
             }
             Ok(Admitted::Late) => Admission::Unreachable(self.give_up(LATE).await),
             Err(problem) => Admission::Unreachable(self.give_up(problem).await),
@@ -383,7 +388,7 @@ impl Task {
             }
         };
         if let FencedAnswer::Superseded { epoch } = answer {
-            tracing::warn!(role = %writes.role, own = writes.token.epoch, latest = epoch, "not written: the term is over");
+            tracing::warn!(role = %writes.role, own = writes.token.epoch, latest = epoch, "write rejected: a newer term has begun");
         }
         let _ = self.out.send(RegistryEvent::Fenced { number: writes.number, answer }).await;
     }
@@ -403,7 +408,7 @@ impl Task {
         let mut seeds = Vec::new();
         for (_, text) in records {
             match serde_json::from_str::<NodeRecord>(&text) {
-                // A first write removes it.
+                // A full write removes the stale record.
                 Ok(record) if is_ghost(&record) => self.write_all_again(),
                 Ok(record) if record.schema <= SCHEMA => {
                     if record.state != NodeState::Offline && own.as_ref().is_none_or(|own| own.node != record.node) {
@@ -432,14 +437,14 @@ impl Task {
         }
     }
 
-    /// Every failure ends here, and is put in words. The connection is given up, whatever the failure was, since a Redis
-    /// that answers but takes no writes (full, read-only, still loading) is no registry either.
+    /// Handles any failure and returns its description. The connection is always dropped, because a Redis that responds
+    /// but rejects writes (full, read-only or still loading) is unusable too.
     async fn give_up(&mut self, problem: impl ToString) -> String {
         add(&self.link.stats.failures, 1);
         let why = problem.to_string();
         self.link.stats.is_away(&why);
         if self.told != why {
-            tracing::warn!(%why, "the registry is away; the fleet goes on without it");
+            tracing::warn!(%why, "the registry is unreachable; the fleet continues without it");
             self.told.clone_from(&why);
         }
         self.state = LinkState::Down { retry: Instant::now() + self.backoff.pause(), why: why.clone() };
@@ -452,7 +457,7 @@ impl Task {
             return;
         }
         if reachable {
-            tracing::info!("the registry is there");
+            tracing::info!("connected to the registry");
             self.told.clear();
         }
         self.said = Some(reachable);

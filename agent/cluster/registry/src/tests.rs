@@ -1,4 +1,4 @@
-//! The registry on a real Redis.
+//! Tests projections, drain admission, events and reconnection against a real Redis.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub(super) fn settings(url: String) -> RegistrySettings {
     }
 }
 
-/// For a Redis that hangs: soon taken for away.
+/// Returns settings with a short timeout, for tests in which Redis hangs.
 fn impatient(url: String) -> RegistrySettings {
     RegistrySettings { timeout: Duration::from_secs(1), ..settings(url) }
 }
@@ -81,7 +81,7 @@ pub(super) fn stream(name: &str, owner: &str, claim: u64) -> StreamRecord {
         url: format!("rtsp://127.0.0.1:8554/{name}"),
         flowing: true,
         bitrate: None,
-        // A clock that is wrong by years decides nothing.
+        // A clock that is wrong by years must not affect ownership.
         since: UnixMillis(9_000_000_000_000 - claim),
         claim,
     }
@@ -118,7 +118,7 @@ pub(super) async fn names(connection: &mut MultiplexedConnection, key: &str) -> 
     hash(connection, key).await.into_keys().collect()
 }
 
-/// The next event that `pick` wants; others are passed over.
+/// Returns the next event that `pick` accepts, skipping all others.
 async fn next<T>(events: &mut mpsc::Receiver<RegistryEvent>, pick: impl Fn(RegistryEvent) -> Option<T>) -> T {
     let found = async {
         loop {
@@ -155,7 +155,7 @@ pub(super) async fn bounded(what: &str, mut done: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    assert!(tokio::time::timeout(LIMIT, waited).await.is_ok(), "{what} did not come about within {LIMIT:?}");
+    assert!(tokio::time::timeout(LIMIT, waited).await.is_ok(), "timed out after {LIMIT:?} waiting for: {what}");
 }
 
 #[tokio::test]
@@ -171,7 +171,7 @@ async fn a_projection_writes_what_changed_and_nothing_else() {
     let schema: u16 = redis::cmd("GET").arg(keys().schema()).query_async(&mut other).await.expect("GET");
     assert_eq!(schema, SCHEMA);
 
-    // Somebody else's change to a stream that did not change here must stay: proof that it is not written again.
+    // Overwrite an unchanged stream from outside. If the marker survives, the stream was not written again.
     redis::cmd("HSET").arg(keys().streams()).arg("cam1").arg("mark").exec_async(&mut other).await.expect("HSET");
     registry.project(projection("a", 2, vec![stream("cam1", "a", 1), stream("cam3", "a", 1)], vec![]));
     assert!(registry.flush(LIMIT).await);
@@ -205,12 +205,13 @@ async fn a_stream_taken_over_by_another_node_is_neither_removed_nor_overwritten_
     b.project(projection("b", 1, vec![stream("cam1", "b", 5), stream("cam3", "b", 5)], vec![leg("l1", "b")]));
     assert!(b.flush(LIMIT).await);
 
-    // The old owner says something new of the stream: the later claim stays.
+    // The old owner updates the stream, but the newer claim stays.
     let mut old_claim = stream("cam1", "a", 1);
     old_claim.flowing = false;
     a.project(projection("a", 2, vec![old_claim, stream("cam2", "a", 1), stream("cam3", "a", 1)], vec![]));
     assert!(a.flush(LIMIT).await);
-    // Then it lets go of all, of cam3 without a word since it was taken: only its own goes.
+    // The old owner then removes all its streams, including cam3, which it never saw taken over. Only the stream that
+    // it still owns is deleted.
     a.project(projection("a", 3, vec![], vec![]));
     assert!(a.flush(LIMIT).await);
     let streams = hash(&mut other, &keys().streams()).await;
@@ -237,7 +238,7 @@ async fn a_dead_peer_is_marked_offline_without_its_streams_and_comes_back_whole(
     assert_eq!(names(&mut other, &keys().streams()).await, ["cam1"]);
     assert_eq!(names(&mut other, &keys().legs()).await, ["l1"]);
 
-    // It was not dead: with its next projection all of it is back, though nothing changed for it.
+    // The peer was not really dead. Its next projection restores all its entries, although they did not change.
     b.project(projection("b", 2, vec![stream("cam2", "b", 1)], vec![leg("l2", "b")]));
     assert!(b.flush(LIMIT).await);
     assert_eq!(names(&mut other, &keys().streams()).await, ["cam1", "cam2"]);
@@ -260,7 +261,7 @@ async fn what_an_earlier_run_of_the_agent_left_is_removed_at_start() {
     assert!(second.flush(LIMIT).await);
     assert_eq!(names(&mut other, &keys().streams()).await, ["cam9", "odd"]);
     assert!(names(&mut other, &keys().legs()).await.is_empty());
-    assert!(get(&second.stats().records_skipped) > 0, "the entry that cannot be read was not counted");
+    assert!(get(&second.stats().records_skipped) > 0, "the unreadable entry was not counted");
 }
 
 #[tokio::test]
@@ -273,7 +274,7 @@ async fn records_that_nobody_refreshes_any_more_go_and_recent_ones_stay() {
     let records = [
         node("old", NodeState::Offline, now - day - 2_000),
         node("recent", NodeState::Offline, now - day / 2),
-        // It died while Redis was away, and gossip had forgotten it before that was over.
+        // This node died while Redis was unreachable, and gossip forgot it before Redis returned.
         node("silent", NodeState::Active, now - 2 * day),
         node("cut-off", NodeState::Active, now - day / 2),
     ];
@@ -304,7 +305,7 @@ async fn the_claim_of_a_node_that_is_not_heard_of_any_more_keeps_nobody_from_a_s
         serde_json::from_str::<StreamRecord>(&text).expect("a stream record").owner
     };
     assert_eq!(owner(&mut other).await, node_id("b"));
-    // It lives, and was only cut off from Redis.
+    // The first node is alive and had only lost its connection to Redis.
     let grown = StreamRecord { bitrate: Some(Bitrate(5)), ..stream("cam1", "a", 9) };
     a.project(projection("a", now, vec![grown], vec![]));
     assert!(a.flush(LIMIT).await);
@@ -342,22 +343,22 @@ async fn admission_is_given_again_to_the_same_drain_and_a_crashed_drainer_blocks
     assert!(reachable(&mut events).await);
     a.admit(request("a", "d1", &["a", "b", "c"], 2));
     assert_eq!(admission(&mut events).await, Admission::Admitted);
-    // After a restart of the agent, when gossip counts it as serving no more.
+    // The same drain asks again after an agent restart, when gossip no longer counts the node as serving.
     a.admit(request("a", "d1", &["b"], 2));
     assert_eq!(admission(&mut events).await, Admission::Admitted);
-    // Another id of the same node takes the place of the first.
+    // A new drain ID from the same node replaces the first.
     a.admit(request("a", "d2", &["a", "b", "c"], 2));
     assert_eq!(admission(&mut events).await, Admission::Admitted);
     let slots = hash(&mut other, &keys().drains_under_way()).await;
     let slot: mtxfleet_wire::DrainSlot = serde_json::from_str(&slots["a"]).expect("a drain slot");
     assert_eq!((slot.drain.as_str(), slot.role), ("d2", Role::Distribution));
 
-    // `a` crashed in its drain: it serves no more, so it is not counted a second time.
+    // `a` crashed during its drain. It is no longer listed as serving, so it is not subtracted twice.
     let (b, mut events_b) = Registry::start(settings(redis.url())).expect("starts");
     assert!(reachable(&mut events_b).await);
     b.admit(request("b", "d3", &["b", "c", "d"], 2));
     assert_eq!(admission(&mut events_b).await, Admission::Admitted);
-    // Its place stays, for one whose gossip is late and still counts `a` (and `b`) as serving.
+    // Its slot still counts for a caller whose gossip lags and lists `a` and `b` as serving.
     let (c, mut events_c) = Registry::start(settings(redis.url())).expect("starts");
     assert!(reachable(&mut events_c).await);
     c.admit(request("c", "d4", &["a", "b", "c", "d"], 2));
@@ -376,7 +377,7 @@ async fn a_place_that_was_never_given_back_blocks_nobody_for_ever() {
     let mut other = redis.connection().await;
     let (b, mut events) = Registry::start(settings(redis.url())).expect("starts");
     assert!(reachable(&mut events).await);
-    // `a` is back in service, and its place is from two hours ago.
+    // `a` is back in service, and its slot is two hours old.
     let long_ago = mtxfleet_sys::clock::Clock::wall().0 - 2 * 3_600_000;
     let slot = serde_json::json!({ "drain": "d1", "role": "distribution", "at": long_ago });
     let mut set = redis::cmd("HSET");
@@ -395,7 +396,7 @@ async fn a_place_is_given_back_however_many_orders_wait() {
     assert!(reachable(&mut events).await);
     a.admit(request("a", "d1", &["a", "b", "c"], 2));
     assert_eq!(admission(&mut events).await, Admission::Admitted);
-    // Nobody else runs until this task waits for something: the queue fills.
+    // No other task runs until this one yields, so the queue fills up.
     for n in 0..2_000 {
         a.announce(&event(n));
     }
@@ -405,7 +406,7 @@ async fn a_place_is_given_back_however_many_orders_wait() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(LIMIT, freed).await.expect("the place is free");
+    tokio::time::timeout(LIMIT, freed).await.expect("the slot is released");
 }
 
 #[tokio::test]
@@ -435,13 +436,13 @@ async fn an_emptied_redis_forgets_a_drain_and_lets_no_other_begin_beside_it() {
     a.admit(request("a", "d1", &["a", "b", "c"], 2));
     assert_eq!(admission(&mut of_a).await, Admission::Admitted);
     redis::cmd("FLUSHALL").exec_async(&mut other).await.expect("FLUSHALL");
-    // Gossip has not said yet that the first one drains.
+    // Gossip has not yet reported that the first node is draining.
     b.admit(request("b", "d2", &["a", "b", "c"], 2));
     assert!(matches!(admission(&mut of_b).await, Admission::Unreachable(_)));
     b.project(projection("b", 2, vec![], vec![]));
     assert!(b.flush(LIMIT).await);
     b.admit(request("b", "d2", &["a", "b", "c"], 2));
-    assert!(matches!(admission(&mut of_b).await, Admission::Unreachable(_)), "also once its own record is there again");
+    assert!(matches!(admission(&mut of_b).await, Admission::Unreachable(_)), "still refused after the node's record is rewritten");
 }
 
 #[tokio::test]
@@ -453,17 +454,17 @@ async fn a_redis_that_comes_back_empty_lets_no_drain_begin_at_once_and_tells_wor
     let (a, mut of_a) = Registry::start(settings(redis.url())).expect("starts");
     a.project(projection("a", mtxfleet_sys::clock::Clock::wall().0, vec![], vec![]));
     assert!(a.flush(LIMIT).await && reachable(&mut of_a).await);
-    assert!(!is_told(&redis).await, "it was new");
+    assert!(!is_told(&redis).await, "a new Redis has not lost any data");
     redis.kill();
     assert!(!reachable(&mut of_a).await);
     redis.restart().await;
-    // One that never wrote there is first, and cannot know.
+    // The first node to connect has never written to Redis, so it cannot detect the loss.
     let (b, _of_b) = Registry::start(settings(redis.url())).expect("starts");
     b.project(projection("b", mtxfleet_sys::clock::Clock::wall().0, vec![], vec![]));
     assert!(b.flush(LIMIT).await);
     assert!(reachable(&mut of_a).await);
     a.admit(request("a", "d1", &["a", "b", "c"], 2));
-    assert!(matches!(admission(&mut of_a).await, Admission::Unreachable(why) if why.contains("emptied")));
+    assert!(matches!(admission(&mut of_a).await, Admission::Unreachable(why) if why.contains("lost its data")));
     assert!(is_told(&redis).await);
 }
 
@@ -478,7 +479,7 @@ async fn a_place_that_a_node_in_service_holds_from_before_is_freed_at_start() {
     resumed.node.state = NodeState::Draining;
     draining.project(resumed);
     assert!(draining.flush(LIMIT).await);
-    assert_eq!(names(&mut other, &keys().drains_under_way()).await, ["a"], "a drain that is resumed keeps its place");
+    assert_eq!(names(&mut other, &keys().drains_under_way()).await, ["a"], "a resumed drain keeps its slot");
     drop(draining);
     let (active, _events) = Registry::start(settings(redis.url())).expect("starts");
     active.project(projection("a", 2, vec![], vec![]));
@@ -538,14 +539,14 @@ async fn a_redis_that_hangs_is_found_in_time_and_nothing_waits_for_it() {
     assert!(asked.elapsed() < Duration::from_secs(20), "the answer took {:?}", asked.elapsed());
     registry.project(projection("a", 2, vec![], vec![]));
     assert!(!registry.flush(Duration::from_millis(700)).await);
-    // A second one meets a connection attempt that hangs, and is answered in time too.
+    // A second request, made while a connection attempt hangs, also gets a timely response.
     let asked = tokio::time::Instant::now();
     registry.admit(request("a", "d2", &["a", "b", "c"], 2));
     assert!(matches!(admission(&mut events).await, Admission::Unreachable(_)));
     assert!(asked.elapsed() < Duration::from_secs(20), "the answer took {:?}", asked.elapsed());
 
     redis.thaw();
-    // The one from before the freeze is still in Redis's buffers; it must not hold a place nobody knows of.
+    // The request from before the freeze is still in the Redis socket buffer. It must not leave an orphaned slot.
     bounded("Redis being reachable", async || registry.stats().reachable.load(std::sync::atomic::Ordering::Relaxed))
         .await;
     assert!(registry.flush(LIMIT).await);
@@ -583,7 +584,7 @@ async fn start_does_not_wait_for_redis_and_joins_it_when_it_comes() {
 async fn redis_that_takes_no_writes_is_away_and_does_not_flap() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
-    // The key of the streams is of another type, so every projection fails.
+    // Give the key of the nodes the wrong type, so that every projection fails.
     redis::cmd("SET").arg(keys().nodes()).arg("x").exec_async(&mut other).await.expect("SET");
     let (registry, mut events) = Registry::start(settings(redis.url())).expect("starts");
     registry.project(projection("a", 1, vec![], vec![]));
@@ -623,7 +624,7 @@ async fn events_are_published_and_logged_and_the_log_is_capped() {
     let logged = log(&mut other, "-").await;
     assert!((200..=400).contains(&logged.len()), "{} entries of about 200", logged.len());
     assert_eq!(ids(&logged).last().map(String::as_str), Some("e999"));
-    // Who was away reads on from what it saw last.
+    // A subscriber that was disconnected resumes from the last entry that it saw.
     let (seen, _) = &logged[logged.len() - 4];
     assert_eq!(ids(&log(&mut other, &format!("({seen}")).await), ["e997", "e998", "e999"]);
     assert_eq!(get(&registry.stats().events_dropped), 0);
@@ -639,7 +640,7 @@ async fn events_of_a_long_outage_are_dropped_and_counted_and_those_that_wait_are
     redis.kill();
     assert!(!reachable(&mut events).await);
     registry.announce(&event(0));
-    // Taken by the task, which then waits for Redis.
+    // Let the task queue the event. It then waits for Redis.
     assert!(!registry.flush(Duration::from_millis(50)).await);
     tokio::time::pause();
     tokio::time::advance(EVENT_KEPT + Duration::from_secs(1)).await;
@@ -727,7 +728,7 @@ async fn worker_reports_come_once_each_over_a_killed_connection_and_garbage_is_c
     let send = async |connection: &mut MultiplexedConnection, text: String| {
         add.clone().arg(text).exec_async(connection).await.expect("XADD");
     };
-    // This one was sent before the agent came, as to one that was killed and resumes.
+    // This report is sent before the agent starts, as happens when an agent restarts during a drain.
     send(&mut other, serde_json::to_string(&report(0)).expect("JSON")).await;
     let (registry, mut events) = Registry::start(settings(redis.url())).expect("starts");
     let pick = |event| if let RegistryEvent::WorkerReport(report) = event { Some(report) } else { None };

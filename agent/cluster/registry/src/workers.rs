@@ -1,4 +1,4 @@
-//! What workers say of themselves in Redis.
+//! Reads the status records that workers write to Redis, for the HTTP API's list of workers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,25 +10,27 @@ use tokio::sync::Mutex;
 
 use super::{ConnectError, Link, RegistrySettings};
 
-/// A registry's time limit can be longer than anybody looks at a page that waits.
+/// The timeout for one read. The registry's own timeout can be longer than a user will wait for a page.
 const READ_WITHIN: Duration = Duration::from_secs(2);
 
-/// Fields looked at. The record of a worker that was killed stays for a day, and its successor may have another name.
+/// The maximum number of hash fields read. The hash can be large, because a killed worker's record stays for a day and
+/// its successor may use a different name.
 const FIELDS_AT_MOST: usize = 20_000;
 
-/// Reads the workers' own records. Cheap to clone.
+/// Reads the workers' records from Redis. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct RecordsInRedis {
     link: Link,
-    /// While it works.
+    /// The cached connection, which is kept until it fails.
     connection: Arc<Mutex<Option<MultiplexedConnection>>>,
 }
 
 impl RecordsInRedis {
-    /// Beside no registry of this process, which has one of its own: [`super::RegistryHandle::worker_records`].
+    /// Creates a standalone reader. A process that runs the registry client should use
+    /// [`super::RegistryHandle::worker_records`] instead.
     ///
     /// # Errors
-    /// [`OpenError`].
+    /// Returns an [`OpenError`] if the settings are invalid.
     pub fn open(settings: &RegistrySettings) -> Result<Self, OpenError> {
         Link::open(settings).map(Self::new)
     }
@@ -37,19 +39,20 @@ impl RecordsInRedis {
         Self { link, connection: Arc::default() }
     }
 
-    /// Within two seconds: each record once, and how many more fields there are, or such that nobody can read.
+    /// Returns the distinct records, and the number of fields that were omitted or unreadable. It takes at most two
+    /// seconds.
     ///
     /// # Errors
-    /// Why Redis cannot be read, in words.
+    /// Returns a description of why Redis could not be read.
     pub async fn read(&self) -> Result<(Vec<WorkerRecord>, usize), String> {
         let mut kept = self.connection.lock().await;
         match tokio::time::timeout(READ_WITHIN, self.ask(&mut kept)).await {
             Ok(answer) => answer.map_err(|problem| problem.to_string()),
-            Err(_) => Err(format!("Redis did not answer in {READ_WITHIN:?}")),
+            Err(_) => Err(format!("Redis did not respond within {READ_WITHIN:?}")),
         }
     }
 
-    /// A connection that failed once is not used again.
+    /// Scans the records. A connection that fails is not reused.
     async fn ask(&self, kept: &mut Option<MultiplexedConnection>) -> Result<(Vec<WorkerRecord>, usize), ConnectError> {
         let mut connection = match kept.take() {
             Some(connection) => connection,
@@ -71,7 +74,7 @@ async fn scan(link: &Link, connection: &mut MultiplexedConnection) -> Result<(Ve
         fields_seen < FIELDS_AT_MOST
     };
     link.scan(connection, &key, take).await?;
-    // A scan may tell a field twice while the hash grows.
+    // `HSCAN` can return a field twice while the hash grows.
     records.sort_by(|a, b| (&a.worker, &a.stream).cmp(&(&b.worker, &b.stream)));
     records.dedup_by(|a, b| (&a.worker, &a.stream) == (&b.worker, &b.stream));
     let more = all.saturating_sub(records.len());

@@ -1,22 +1,22 @@
-//! What the machine wants done.
+//! The actions that the drain state machine asks its caller to perform.
 
 use mtxfleet_wire::{DrainRecord, LegNotice, Phase};
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Tell these workers that they will have to move.
+    /// Notify the workers of these legs that they will have to move.
     Notify(Vec<LegNotice>),
-    /// Order these legs to move now.
+    /// Tell the workers of these legs to move now.
     Move(Vec<LegNotice>),
-    /// End this session at MediaMTX.
+    /// Close this MediaMTX session.
     Disconnect {
         session: String,
     },
     PhaseEntered(Phase),
-    /// It was cancelled: the node goes back into service.
+    /// The drain was cancelled, and the node returns to service.
     Cancelled(DrainRecord),
-    /// It gave itself up, for this reason: the plan that wanted it is not to begin it again soon.
+    /// The drain aborted for the given reason. The orchestrator should not plan to drain this node again soon.
     Decline(String),
-    /// All five phases are behind it: the node is out of service.
+    /// All five phases have finished, and the node is out of service.
     Ended(DrainRecord),
 }

@@ -1,114 +1,118 @@
-//! Why a phase is not over yet, as typed reasons that are shown live.
+//! The reasons why a drain phase has not finished yet. Operators see them in the live drain status and in the drain
+//! record.
 
 use mtxfleet_wire::{NodeId, StreamName, WorkerId};
 
-// No error: `thiserror` is here for `Display`, so that the words stand beside their variant.
+// This is not an error type. It derives `thiserror::Error` only to keep each `Display` text next to its variant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Blocker {
     /// The worker has not acknowledged the notice.
     #[error("worker {worker} has not acknowledged")]
     Unacknowledged { worker: WorkerId },
-    /// The load balancer has not asked again since it was told.
+    /// The load balancer has not polled again since it received the `drain` state.
     #[error("load balancer {poller} has not polled again")]
     NotPolled { poller: String },
-    /// A new session came a moment ago.
-    #[error("no new session for {session_ago_ms} ms only")]
+    /// A new session started too recently to conclude that the load balancers have stopped routing here.
+    #[error("the last new session started only {session_ago_ms} ms ago")]
     NotQuiet { session_ago_ms: u64 },
-    /// Load balancers that were told may still send newcomers here, and who is cut now among them.
-    #[error("load balancers may send newcomers here for {:.0} s more, and nobody is cut before", seconds(*.left_ms))]
+    /// Load balancers may still route connections here, so a client that is disconnected now could come back to this
+    /// node.
+    #[error("disconnects are postponed because load balancers may route connections here for another {:.0} s", seconds(*.left_ms))]
     NewcomersSent { left_ms: u64 },
-    /// The leg was not asked to move yet: no node has its stream warm.
+    /// The leg has not been told to move, because no other node has opened its stream yet.
     #[error("{}", not_warm(.stream, .first_choice.as_ref()))]
     NotWarm { stream: StreamName, first_choice: Option<NodeId> },
-    /// The leg waits until the batch before it has moved.
-    #[error("{worker} on {stream} waits for the batch before it")]
+    /// The leg is waiting for the previous batch to finish moving.
+    #[error("{worker} on {stream} is waiting for the previous batch")]
     InNextBatch { worker: WorkerId, stream: StreamName },
-    /// The leg was asked to move and is still here.
+    /// The leg was told to move and is still connected here.
     #[error("{worker} on {stream} is moving")]
     Moving { worker: WorkerId, stream: StreamName },
-    /// The worker said that it cannot move; it is asked again, and its leg disconnected at the deadline. `why` is in the
-    /// worker's own words, of any length.
+    /// The worker reported that it cannot move. The drain retries and disconnects the leg at the deadline. `why` comes
+    /// from the worker and can have any length.
     #[error("{worker} on {stream} cannot move: {why:.200}")]
     CannotMove { worker: WorkerId, stream: StreamName, why: String },
-    /// Readers without a leg id are being disconnected.
+    /// Readers without a leg ID are being disconnected.
     #[error("{left} reader(s) without a leg id are being disconnected")]
     Readers { left: usize },
-    /// Viewers may leave by themselves for a while longer.
-    #[error("{left} viewer(s) may leave by themselves for {:.1} s more", seconds(*.cut_in_ms))]
+    /// Viewers still have time to leave before they are disconnected.
+    #[error("{left} viewer(s) have another {:.1} s to leave", seconds(*.cut_in_ms))]
     ViewersLeaving { left: usize, cut_in_ms: u64 },
     /// Viewers are being disconnected.
     #[error("{left} viewer(s) are being disconnected")]
     ViewersCut { left: usize },
-    /// Connections that should be gone are still there.
-    #[error("{left} connection(s) are still there")]
+    /// Some connections are still open although they should have closed.
+    #[error("{left} connection(s) are still open")]
     Connections { left: usize },
     /// No other ingestion node has this camera yet.
     #[error("no other ingestion node has {stream} yet")]
     NoNextOwner { stream: StreamName },
-    /// The camera delivers nothing here, and no other node has it: it may be back in a moment.
-    #[error("camera {stream} delivers nothing and is waited for a moment")]
+    /// The camera is sending no data and no other node has it. The drain waits briefly in case the camera recovers.
+    #[error("camera {stream} is sending no data; waiting briefly for it to recover")]
     CameraSilent { stream: StreamName },
-    /// The camera's next owner has it, and the distribution nodes may not have heard of it yet.
-    #[error("{owner} has {stream} since a moment ago only")]
+    /// The next owner has the camera, but the distribution nodes may not know that yet.
+    #[error("{owner} has only just taken over {stream}")]
     OwnerIsNew { stream: StreamName, owner: NodeId },
-    /// The worker was asked to open a leg straight to the camera's next owner.
+    /// The worker was told to open a leg directly to the camera's next owner.
     #[error("{worker} on {stream} is moving to {owner}")]
     Bridging { worker: WorkerId, stream: StreamName, owner: NodeId },
-    /// The worker reads at the next owner until its distribution node has the stream from there.
-    #[error("{worker} on {stream} reads at the next owner for now")]
+    /// The worker reads from the next owner until its distribution node pulls the stream from that owner.
+    #[error("{worker} on {stream} is temporarily reading from the next owner")]
     Bridged { worker: WorkerId, stream: StreamName },
-    /// The worker was asked to come back to a distribution node.
-    #[error("{worker} on {stream} is coming back to a distribution node")]
+    /// The worker was told to return to a distribution node.
+    #[error("{worker} on {stream} is returning to a distribution node")]
     Returning { worker: WorkerId, stream: StreamName },
-    /// The node still pulls the stream from here.
+    /// Another node still pulls the stream from this node.
     #[error("{node} still pulls {stream} from here")]
     PullsHere { stream: StreamName, node: NodeId },
-    /// Nobody reads the camera here any more; MediaMTX is to let go of it.
-    #[error("MediaMTX is letting go of {stream}")]
+    /// The camera has no readers left on this node, and the drain is waiting for MediaMTX to drop it.
+    #[error("waiting for MediaMTX to release {stream}")]
     Releasing { stream: StreamName },
-    /// The camera is disconnected, and not seen to publish elsewhere yet.
-    #[error("camera {stream} was disconnected {:.1} s ago and is not seen elsewhere yet", seconds(*.for_ms))]
+    /// The camera was disconnected and is not publishing to another node yet.
+    #[error("camera {stream} was disconnected {:.1} s ago and has not reconnected to another node yet", seconds(*.for_ms))]
     CameraAway { stream: StreamName, for_ms: u64 },
-    /// The camera is elsewhere now, or the worker was cut off while it moved; it has not said yet how many frames it lacks.
-    #[error("{worker} has not said yet what it lacks of {stream}")]
+    /// The worker has not yet reported how many frames it missed after its camera reconnected or its move was
+    /// interrupted.
+    #[error("{worker} has not yet reported how many frames of {stream} it missed")]
     CountAwaited { worker: WorkerId, stream: StreamName },
-    /// The camera publishes here, and waits for the one before it.
-    #[error("camera {stream} waits for the one before it")]
+    /// The camera publishes to this node and is waiting for its turn to be disconnected.
+    #[error("camera {stream} is waiting for its turn to move")]
     CameraWaits { stream: StreamName },
-    /// Cameras that were disconnected did not come back: no more are, for now.
-    #[error("{lost} disconnected camera(s) did not come back at another node")]
+    /// Disconnected cameras did not reconnect to another node, so the drain has stopped disconnecting cameras for now.
+    #[error("{lost} disconnected camera(s) did not reconnect to another node")]
     CamerasDoNotReturn { lost: usize },
-    /// Cameras that should be gone are still here.
+    /// Some cameras are still on this node although they should have left.
     #[error("{left} camera(s) are still here")]
     Cameras { left: usize },
-    /// Workers may still need what was recorded here.
-    #[error("{workers} worker(s) may need this node's recordings for {:.1} s more", seconds(*.left_ms))]
+    /// Workers may still need this node's recordings.
+    #[error("{workers} worker(s) may need this node's recordings for another {:.1} s", seconds(*.left_ms))]
     Recordings { workers: u32, left_ms: u64 },
-    /// They are to be kept, and lie here only: this machine must not end.
+    /// Recordings that must be archived exist only on this node, so its machine must not be terminated.
     #[error("{recordings} recording(s) are {}", not_archived(.why.as_deref()))]
     NotArchived { recordings: u32, why: Option<String> },
-    /// MediaMTX has not said who is connected since the phase began, or says nothing any more.
-    #[error("MediaMTX has not said yet who is connected")]
+    /// MediaMTX has not listed its sessions since the phase began, or has stopped responding.
+    #[error("waiting for MediaMTX to list its sessions")]
     ServerSilent,
 }
 
 impl Blocker {
-    /// No deadline of a drain ends it: only the end of its machine does, where that is known.
+    /// Whether this blocker holds the phase past its deadline. Only a known termination time of the machine overrides
+    /// such a blocker.
     pub(crate) const fn is_lasting(&self) -> bool {
         matches!(self, Self::NotArchived { .. })
     }
 
-    /// In words, without a figure that runs down by itself: what is gossiped is news to all nodes each time it changes.
+    /// Describes the blocker without its timer value. Gossip uses this text, because every change is sent to all nodes.
     pub fn gist(&self) -> String {
         match self {
-            Self::NotQuiet { .. } => "new sessions came until just now".to_owned(),
-            Self::NewcomersSent { .. } => "load balancers may send newcomers here for a while".to_owned(),
-            Self::ViewersLeaving { left, .. } => format!("{left} viewer(s) may leave by themselves for a while"),
+            Self::NotQuiet { .. } => "new sessions are still arriving".to_owned(),
+            Self::NewcomersSent { .. } => "load balancers may still route connections here".to_owned(),
+            Self::ViewersLeaving { left, .. } => format!("waiting for {left} viewer(s) to leave"),
             Self::CameraAway { stream, .. } => {
-                format!("camera {stream} was disconnected and is not seen elsewhere yet")
+                format!("camera {stream} was disconnected and has not reconnected to another node yet")
             }
             Self::Recordings { workers, .. } => {
-                format!("{workers} worker(s) may need this node's recordings for a while")
+                format!("{workers} worker(s) may still need this node's recordings")
             }
             other => other.to_string(),
         }
@@ -128,7 +132,7 @@ fn not_warm(stream: &StreamName, first_choice: Option<&NodeId>) -> String {
 
 fn not_archived(why: Option<&str>) -> String {
     match why {
-        Some(why) => format!("not in the archive, which this machine waits for: {why}"),
-        None => "on their way to the archive".to_owned(),
+        Some(why) => format!("not archived yet, so this machine must keep running: {why}"),
+        None => "being uploaded to the archive".to_owned(),
     }
 }

@@ -1,12 +1,13 @@
-//! Cameras that change hands while their node stays in service: another node came, or came back, and takes its share.
+//! Hands cameras over to other nodes while this node stays in service, for example when a node joins and takes its
+//! share.
 //!
-//! It is [phase 3 of an ingestion node's drain](crate::phase_3_camera_migration) and nothing else of one: that very
-//! machine, shown no more than the cameras that move. Workers bridge the change and lose nothing. The node stays in the
-//! load balancer, goes on with its other cameras, and nothing of this is on disk: an agent that was killed begins it anew,
-//! and workers that bridge go back by themselves.
+//! This runs only [phase 3 of an ingestion node's drain](crate::phase_3_camera_migration), on an observation that is
+//! filtered to the moving cameras. Workers bridge the change and lose no frames. The node stays in the load balancer
+//! and keeps its other cameras. Nothing is saved to disk: a restarted agent starts the handover again, and bridging
+//! workers return on their own.
 //!
-//! A camera whose next owner fails stays where it is. One that is not free of its readers at the deadline goes all the
-//! same, and who was cut for it is in the record.
+//! A camera stays here if its next owner fails. A camera that still has readers at the deadline moves anyway, and the
+//! record lists the workers that were disconnected.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,12 +25,12 @@ use crate::phase_3_camera_migration as phase_3;
 use crate::settings::DrainSettings;
 use crate::transition;
 
-/// Some cameras of a node on their way to others.
+/// A handover of some of this node's cameras to other nodes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CameraMove {
-    /// In its third phase from the beginning, and never in another.
+    /// A drain that starts in phase 3 and never leaves it.
     drain: Drain,
-    /// Since when each is on its way: each has a deadline of its own.
+    /// When each camera started to move. Each camera has its own deadline.
     moving: BTreeMap<StreamName, Mono>,
     moved: BTreeMap<StreamName, NodeId>,
     kept: BTreeSet<StreamName>,
@@ -37,7 +38,7 @@ pub struct CameraMove {
 
 impl CameraMove {
     pub fn begin(id: DrainId, node: NodeId, settings: DrainSettings, now: Mono, wall: UnixMillis) -> Self {
-        let reason = "cameras are placed elsewhere".to_owned();
+        let reason = "camera placement changed".to_owned();
         let (forced, keep, by_hand, ordered_by, plan) = Default::default();
         let order = Order { drain: id, node, reason, forced, keep, by_hand, ordered_by, plan };
         let (drain, _) = Drain::begin(order, settings, now, wall);
@@ -49,12 +50,12 @@ impl CameraMove {
         self.drain.id()
     }
 
-    /// Cameras that are on their way now.
+    /// The cameras that are currently moving.
     pub fn moving(&self) -> impl Iterator<Item = &StreamName> {
         self.moving.keys()
     }
 
-    /// Takes these in too. The deadline of each counts from now; those on their way already keep theirs.
+    /// Adds cameras to the handover. Their deadlines start now. Cameras that are already moving keep their deadlines.
     pub fn take_in(&mut self, streams: impl IntoIterator<Item = StreamName>, now: Mono) {
         for stream in streams {
             if let Entry::Vacant(new) = self.moving.entry(stream) {
@@ -66,7 +67,7 @@ impl CameraMove {
         }
     }
 
-    /// These are to stay after all.
+    /// Cancels the move of every camera for which `stays` returns true.
     pub fn call_off(&mut self, stays: impl Fn(&StreamName) -> bool) {
         let stay: Vec<StreamName> = self.moving.keys().filter(|stream| stays(stream)).cloned().collect();
         for stream in stay {
@@ -77,7 +78,7 @@ impl CameraMove {
         }
     }
 
-    /// Goes on as far as it can with what is seen now, of which only the moving cameras matter.
+    /// Advances the handover as far as the observation allows. Cameras that are not moving are ignored.
     pub fn observe(&mut self, seen: &Observation) -> Vec<Action> {
         let mut actions = Vec::new();
         if seen.looked.is_none() {
@@ -85,7 +86,7 @@ impl CameraMove {
         }
         let overdue = self.past(self.drain.settings.camera_deadline, seen.now);
         if let Some(side) = &seen.ingestion {
-            // Nobody is cut for a camera that no other node delivers.
+            // Keep an overdue camera that no other node has, rather than disconnect its readers.
             self.call_off(|stream| overdue.contains(stream) && !side.owners.contains_key(stream) && side.has(stream));
         }
         let seen = of_cameras(seen, |stream| self.moving.contains_key(stream));
@@ -93,7 +94,7 @@ impl CameraMove {
         let in_time = of_cameras(&seen, |stream| !overdue.contains(stream));
         let Some(side) = &seen.ingestion else { return actions };
         self.drain.note_cameras(seen.now, side);
-        // Its owner went again after the last reader had left: there may be readers once more.
+        // If the next owner has lost a released camera, readers may connect here again, so undo the release.
         for camera in self.drain.cameras.values_mut().filter(|camera| camera.live.owner_seen.is_none()) {
             camera.released = false;
         }
@@ -112,13 +113,13 @@ impl CameraMove {
         actions
     }
 
-    /// Cameras that are on their way for so long or longer.
+    /// Returns the cameras that have been moving for at least `deadline`.
     fn past(&self, deadline: Duration, now: Mono) -> BTreeSet<StreamName> {
         let past = self.moving.iter().filter(|(_, since)| now.since(**since) >= deadline);
         past.map(|(stream, _)| stream.clone()).collect()
     }
 
-    /// Those that are gone from here, and that no worker bridges any more.
+    /// Removes the cameras that have left this node and have no bridge legs left, or whose bridge legs have timed out.
     fn strike_off(&mut self, side: &IngestionSide, given_up: &BTreeSet<StreamName>) {
         let bridges = |stream: &StreamName| {
             self.drain.legs.values().any(|leg| leg.bridge && leg.end == LegEnd::Here && leg.stream == *stream)
@@ -137,24 +138,24 @@ impl CameraMove {
         self.moving.is_empty()
     }
 
-    /// Whether MediaMTX here may let go of a camera: nobody who can be told reads it here any more.
+    /// Whether MediaMTX may drop the camera, because no worker reads it from this node any longer.
     pub fn is_released(&self, stream: &StreamName) -> bool {
         self.moving.contains_key(stream) && self.drain.is_released(stream)
     }
 
-    /// As [`Drain::worker_reported`].
+    /// See [`Drain::worker_reported`].
     pub fn worker_reported(&mut self, report: WorkerReport) {
         self.drain.worker_reported(report);
     }
 
-    /// When who is left of the camera that is on its way for longest is cut.
+    /// The time at which the remaining readers of the longest-moving camera are disconnected.
     pub fn deadline(&self) -> UnixMillis {
         let first = self.moving.values().min().copied().unwrap_or(self.drain.live.begun);
         let added = first.since(self.drain.live.begun) + self.drain.settings.camera_deadline;
         UnixMillis(self.drain.started.0 + added.as_millis() as u64)
     }
 
-    /// What goes into gossip.
+    /// Builds the report that is published through gossip.
     pub fn report(&self) -> DrainReport {
         DrainReport { deadline: self.deadline(), ..self.drain.report() }
     }
@@ -174,7 +175,7 @@ impl CameraMove {
     }
 }
 
-/// What of this look is about these cameras.
+/// Returns a copy of the observation that covers only the wanted cameras.
 fn of_cameras(seen: &Observation, wanted: impl Fn(&StreamName) -> bool) -> Observation {
     let mut seen = seen.clone();
     seen.legs.retain(|leg| wanted(&leg.stream));

@@ -1,4 +1,4 @@
-//! What a drain knows of an ingestion node's cameras, and what it says of them.
+//! Tracks each camera of an ingestion node during a drain, and builds the per-camera results for the drain record.
 
 use std::time::Duration;
 
@@ -8,41 +8,42 @@ use serde::{Deserialize, Serialize};
 use crate::drain::Drain;
 use crate::observation::{IngestionSide, ObservedLeg};
 
-/// What a worker needs to go back to a distribution node, which may wait for a keyframe.
+/// The time that a worker needs to return to a distribution node, which may have to wait for a keyframe.
 const BRIDGES_GO_BACK: Duration = Duration::from_secs(10);
 
-/// How far a camera has come.
+/// The progress of one camera's handover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CameraProgress {
     pub(crate) source: CameraSource,
     pub(crate) end: CameraEnd,
-    /// Pulled: nobody reads it here any more, and MediaMTX may let go of it.
+    /// Set when a pulled camera has no readers left on this node, so MediaMTX may drop it.
     #[serde(rename = "let_go")]
     pub(crate) released: bool,
-    /// Pushed: when it was disconnected.
+    /// When a publishing camera was disconnected.
     pub(crate) disconnected: Option<UnixMillis>,
     pub(crate) away_ms: Option<u64>,
-    /// What the worker lacks that lacks most, and the time between two of its frames.
+    /// The longest gap that any worker reported for this camera. `frame_interval_us` comes from the same report.
     pub(crate) worker_misses_ms: Option<u64>,
     pub(crate) frame_interval_us: u64,
     #[serde(skip)]
     pub(crate) live: LiveCamera,
 }
 
-/// What a restarted agent finds again by itself.
+/// Camera state that is not saved, because a restarted agent rebuilds it from observations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LiveCamera {
-    /// Pushed: it is here and at another node too, as `mtxfleet balancer` publishes it. So it moves as a pulled one does.
+    /// The camera publishes through `mtxfleet balancer` to both this node and another, so it moves like a pulled
+    /// camera.
     pub(crate) is_held: bool,
-    /// Since when another node has it.
+    /// When another node was first seen to have the camera.
     pub(crate) owner_seen: Option<Mono>,
-    /// Pulled: since when it delivers nothing.
+    /// When a pulled camera stopped sending data.
     pub(crate) silent_since: Option<Mono>,
-    /// Pushed: since when this node does not claim it any more.
+    /// When this node stopped claiming a publishing camera's stream.
     pub(crate) withdrawn: Option<Mono>,
-    /// Pushed: as [`CameraProgress::disconnected`]; after a restart of the agent, the restart.
+    /// [`CameraProgress::disconnected`] in monotonic time. After an agent restart, this is the time of the restart.
     pub(crate) disconnected_at: Option<Mono>,
-    /// Pushed: when it was last sent away that had come back here.
+    /// When a publishing camera that had reconnected to this node was last disconnected again.
     pub(crate) sent_again: Option<Mono>,
 }
 
@@ -60,14 +61,14 @@ impl CameraProgress {
         }
     }
 
-    /// It has to be disconnected before another node can have it.
+    /// Whether the camera must be disconnected before another node can receive it.
     pub(crate) fn is_cut_first(&self) -> bool {
         self.source == CameraSource::Pushed && !self.live.is_held
     }
 
     fn outcome(&self, stream: &StreamName) -> CameraOutcome {
         let frames = |ms: u64| (ms * 1000).checked_div(self.frame_interval_us);
-        // What is missing is at first what the camera did not send.
+        // Attribute the gap first to the time the camera was disconnected. Only the remainder counts as missed frames.
         let not_sent = self.worker_misses_ms.and_then(|ms| frames(ms.min(self.away_ms?)));
         let missed = self.worker_misses_ms.and_then(|ms| frames(ms.saturating_sub(self.away_ms?)));
         CameraOutcome {
@@ -82,18 +83,19 @@ impl CameraProgress {
 }
 
 impl Drain {
-    /// Streams that MediaMTX here must not have any more, though they may be configured.
+    /// The streams that MediaMTX on this node must drop, even if they are configured.
     pub fn released(&self) -> Vec<StreamName> {
         self.cameras.iter().filter(|(_, camera)| camera.released).map(|(stream, _)| stream.clone()).collect()
     }
 
-    /// Whether MediaMTX here may let go of a camera's stream: nobody who can be told reads it here.
+    /// Whether MediaMTX may drop the camera's stream, because no worker reads it from this node any longer.
     pub fn is_released(&self, stream: &StreamName) -> bool {
         self.cameras.get(stream).is_some_and(|camera| camera.released)
     }
 
-    /// Whether this node still claims the stream as its own: not once another has it, nor from a moment before its
-    /// camera is disconnected. So the resolvers of the distribution nodes send nobody here any more.
+    /// Whether this node still advertises itself as the stream's owner. The claim ends when another node has the
+    /// stream, or shortly before the camera is disconnected, so that distribution nodes stop resolving the stream to
+    /// this node.
     pub fn claims(&self, stream: &StreamName) -> bool {
         let withdrawn = |camera: &CameraProgress| {
             camera.live.owner_seen.is_some()
@@ -104,7 +106,7 @@ impl Drain {
         !self.cameras.get(stream).is_some_and(withdrawn)
     }
 
-    /// Every camera that this drain is about.
+    /// All cameras that this drain tracks.
     pub fn cameras(&self) -> impl Iterator<Item = &StreamName> {
         self.cameras.keys()
     }
@@ -113,17 +115,17 @@ impl Drain {
         self.cameras.iter().map(|(stream, camera)| camera.outcome(stream)).collect()
     }
 
-    /// Workers that may miss what is only recorded here: those that had to be disconnected.
+    /// Counts the legs that were disconnected. Their workers may have missed frames that only this node recorded.
     pub(crate) fn cut_workers(&self) -> u32 {
         self.legs.values().filter(|leg| leg.end == LegEnd::Disconnected).count() as u32
     }
 
-    /// What counts against the phase's deadline.
+    /// The time that counts against the phase's deadline.
     pub(crate) fn without_progress(&self, now: Mono) -> Duration {
         self.spent_in_phase(now).saturating_sub(self.progress())
     }
 
-    /// How far into this phase its deadline begins to count.
+    /// The offset into the current phase at which its deadline starts to count.
     pub(crate) fn progress(&self) -> Duration {
         if self.phase == Phase::WorkerMigration { self.moved_after.max(self.spared()) } else { Duration::ZERO }
     }
@@ -132,14 +134,14 @@ impl Drain {
         self.legs.get(leg).is_some_and(|known| known.bridge)
     }
 
-    /// Workers that still bridge go back after the deadline too: nobody else would tell them.
+    /// Extra time after the deadline for bridging workers to return. Only this drain can tell them to do so.
     pub(crate) fn grace_for_bridges(&self) -> Duration {
         let bridges = self.legs.values().any(|leg| leg.bridge && leg.end == LegEnd::Here);
         if bridges { BRIDGES_GO_BACK } else { Duration::ZERO }
     }
 
-    /// The legs that this drain is about, wherever they read: here, at nodes that pull from here, and those of workers
-    /// that bridge the change of their camera's owner.
+    /// Returns the legs that this drain affects: legs on this node, legs on nodes that pull from this node, and bridge
+    /// legs on a camera's next owner.
     pub(crate) fn legs_in_question(&self, here: &[ObservedLeg], side: Option<&IngestionSide>) -> Vec<ObservedLeg> {
         let mut legs = here.to_vec();
         let Some(side) = side else { return legs };
@@ -154,7 +156,7 @@ impl Drain {
         legs
     }
 
-    /// Takes note of the cameras, and of whether others have them.
+    /// Updates the tracked cameras, including whether another node has each of them.
     pub(crate) fn note_cameras(&mut self, now: Mono, side: &IngestionSide) {
         self.ingestion = true;
         for seen in &side.cameras {
@@ -166,7 +168,7 @@ impl Drain {
             let owner = side.owners.get(stream);
             let here = side.has(stream);
             if here {
-                // What is said of one that was disconnected, and is here again, is old.
+                // If a disconnected camera has come back to this node, another node's claim to it is stale.
                 camera.live.is_held =
                     camera.source == CameraSource::Pushed && owner.is_some() && camera.disconnected.is_none();
             }
@@ -177,7 +179,7 @@ impl Drain {
                 camera.end = CameraEnd::At(owner.node.clone());
             }
         }
-        // Those that are cut after the deadline do not put it off.
+        // Cameras that are disconnected after the deadline do not extend it.
         let in_time = self.without_progress(now) < self.settings.camera_deadline;
         if has_moved && in_time && self.phase == Phase::WorkerMigration {
             self.moved_after = self.spent_in_phase(now);

@@ -1,4 +1,5 @@
-//! The machine's state, and what can be said to it.
+//! The state of a drain and its public operations: begin, resume, observe, cancel and report. The phase logic is in the
+//! `phase_*` modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,46 +19,48 @@ use crate::phase_3_worker_migration::forget_disconnected;
 use crate::settings::DrainSettings;
 use crate::transition;
 
-/// Nodes that a worker is told of: as many as it tries. In a large fleet a notice that named all of them for each leg would be
-/// larger than a worker takes.
+/// The maximum number of nodes listed per leg in a notice, which is as many as a worker tries. Listing every node of a
+/// large fleet would exceed the message size that workers accept.
 pub(crate) const CANDIDATES_TOLD: usize = 4;
 
-/// Bytes of a report for streams and for legs that move, of the 60,000 that gossip takes: the rest is for the nodes that take over,
-/// which may be 255, and for what is waited for.
+/// The byte budget for streams and moving legs in a report. Gossip accepts 60,000 bytes per value. The rest is reserved
+/// for up to 255 successor nodes and for the blockers.
 const TOLD: usize = 40_000;
 
-/// And bytes for the names of those nodes.
+/// The byte budget for the names of successor nodes in a report.
 const TOLD_OF_NODES: usize = 15_000;
 
-/// MediaMTX is looked at five times a second in a drain.
+/// MediaMTX counts as unresponsive after this long without a sample. It is polled five times per second during a drain.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
 
-/// Who wants which node drained, and why.
+/// Identifies a drain: the node, the reason and the requester.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
     pub drain: DrainId,
     pub node: NodeId,
     pub reason: String,
     pub forced: bool,
-    /// The machine is to stay when drained.
+    /// Keep the machine running after the drain.
     pub keep: bool,
-    /// Somebody ordered it, and neither a plan nor a replacement.
+    /// The drain was requested manually, not by a scaling plan or a node replacement.
     pub by_hand: bool,
-    /// As [`DrainRecord::ordered_by`].
+    /// See [`DrainRecord::ordered_by`].
     pub ordered_by: Option<OrderedBy>,
-    /// The plan that named the node.
+    /// The scaling plan that selected this node.
     pub plan: Option<PlanId>,
 }
 
 impl Order {
-    /// Somebody needs this drain, and perhaps the machine after it. No plan takes it back.
+    /// Marks the drain as requested by an operator, so that no scaling plan can cancel it. If `machine` is true, the
+    /// machine is kept too.
     pub fn keep(&mut self, machine: bool) {
         (self.keep, self.by_hand) = (self.keep || machine, true);
         (self.ordered_by, self.plan) = (Some(OrderedBy::Operator), None);
     }
 }
 
-/// One drain of this node, from order to record. Serialised whole; what is skipped is found again after a restart.
+/// One drain of this node, from the request to the final record. The state is saved to disk, and skipped fields are
+/// rebuilt after a restart.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Drain {
     pub(crate) order: Order,
@@ -66,55 +69,57 @@ pub struct Drain {
     pub(crate) phase: Phase,
     pub(crate) phases: Vec<PhaseTime>,
     pub(crate) legs: BTreeMap<LegId, LegProgress>,
-    /// For each stream the nodes that take over, best first, as first told.
+    /// The successor nodes for each stream, best first, in the order that workers were first given.
     pub(crate) order_of_nodes: BTreeMap<StreamName, Vec<NodeId>>,
     pub(crate) readers_disconnected: u32,
     pub(crate) viewers_disconnected: u32,
-    /// Viewers that left by themselves.
+    /// The number of viewers that left without being disconnected.
     pub(crate) viewers_left: u32,
-    /// Legs that have ended and are not in `legs` any more: what a client makes again and again is not kept for ever.
+    /// The number of ended legs that were removed from `legs`, which keeps a reconnecting client from growing it
+    /// without bound.
     pub(crate) legs_more: u32,
     pub(crate) out_of_balancer_seconds: Option<f64>,
-    /// This is an ingestion node, and these are its cameras.
+    /// Whether this is an ingestion node. Only ingestion nodes have entries in `cameras`.
     pub(crate) ingestion: bool,
     pub(crate) cameras: BTreeMap<StreamName, CameraProgress>,
-    /// Spent in the third phase when a camera moved last: its deadline counts from there.
+    /// The time into phase 3 at which a camera last moved. The phase's deadline counts from this point.
     pub(crate) moved_after: Duration,
-    /// Wall time at which the phase was entered, for [`Drain::resume`] only.
+    /// The wall-clock time at which the phase began. Used by [`Drain::resume`].
     pub(crate) phase_entered_wall: UnixMillis,
-    /// [`Live::gone`] in wall time, for [`Drain::resume`] only.
+    /// [`Live::terminates_at`] in wall-clock time. Used by [`Drain::resume`].
     pub(crate) gone_wall: Option<UnixMillis>,
-    /// The same of [`Live::newcomers_until`].
+    /// [`Live::newcomers_until`] in wall-clock time. Used by [`Drain::resume`].
     #[serde(default)]
     pub(crate) newcomers_until_wall: UnixMillis,
     #[serde(skip)]
     pub(crate) live: Live,
 }
 
-/// What of a drain is not on disk.
+/// The part of a drain's state that is not saved to disk.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Live {
-    /// When its machine is gone, whatever is left on it, where that is known.
+    /// When the machine will be terminated regardless of the drain's progress, if known.
     pub(crate) gone: Option<Mono>,
-    /// Until then load balancers that were told may send newcomers here.
+    /// Load balancers may route new connections here until this time, although they have received the `drain` state.
     pub(crate) newcomers_until: Mono,
     pub(crate) begun: Mono,
     pub(crate) phase_entered: Mono,
-    /// Spent in this phase before the agent was restarted.
+    /// The time spent in this phase before the agent restarted.
     pub(crate) spent_before: Duration,
     pub(crate) blockers: Vec<Blocker>,
-    /// Sessions that were asked to end, and when, so that none is asked at every look.
+    /// When each session was last asked to close, so that the request is not repeated on every poll.
     pub(crate) disconnecting: BTreeMap<String, Mono>,
-    /// Sessions of viewers at the last look, with their streams.
+    /// The viewer sessions in the last poll, with their streams.
     pub(crate) viewers_here: BTreeMap<String, String>,
-    /// Most legs, readers and viewers at one look in this phase: what the pace of disconnections is worked out from.
+    /// The highest number of connections seen in one poll during this phase. It determines the grace period for
+    /// disconnects.
     pub(crate) most_here: usize,
     pub(crate) over: bool,
 }
 
 impl Drain {
-    /// Begins. The node is out of the load balancers' choice from this moment: phase 1 announces it to them together
-    /// with the workers, phase 2 sees that they heard.
+    /// Starts a drain. Load balancers should stop selecting the node from now on. Phase 1 notifies them along with the
+    /// workers, and phase 2 confirms that they have received the new state.
     pub fn begin(order: Order, settings: DrainSettings, now: Mono, wall: UnixMillis) -> (Self, Vec<Action>) {
         let drain = Self {
             order,
@@ -140,9 +145,9 @@ impl Drain {
         (drain, vec![Action::PhaseEntered(Phase::PreNotification)])
     }
 
-    /// Goes on after a restart of the agent, in the phase it was in. Time since then counts, up to half of the phase's
-    /// deadline: the phase gets a fair rest of it, since nothing could go on meanwhile. Notices that were not acknowledged
-    /// and orders are said again.
+    /// Continues the drain in the same phase after an agent restart. Elapsed time counts for at most half of the
+    /// phase's deadline, because nothing could progress while the agent was down. Move commands and unacknowledged
+    /// notices are sent again.
     pub fn resume(&mut self, now: Mono, wall: UnixMillis) -> Vec<Action> {
         self.live.begun = now;
         self.live.phase_entered = now;
@@ -156,7 +161,7 @@ impl Drain {
         vec![Action::PhaseEntered(self.phase)]
     }
 
-    /// Goes on as far as it can with what is seen now.
+    /// Advances the drain as far as the observation allows.
     pub fn observe(&mut self, seen: &Observation) -> Vec<Action> {
         let mut actions = Vec::new();
         if self.live.over {
@@ -176,7 +181,8 @@ impl Drain {
         actions
     }
 
-    /// A worker acknowledged, moved, or could not. Reports on another drain or an unknown leg change nothing.
+    /// Records a worker's report that it acknowledged, moved or failed to move. Reports for another drain or an unknown
+    /// leg are ignored.
     pub fn worker_reported(&mut self, report: WorkerReport) {
         if *report.drain() != self.order.drain {
             return;
@@ -184,7 +190,7 @@ impl Drain {
         let Some(leg) = self.legs.get_mut(report.leg()) else { return };
         leg.acknowledged = true;
         match report {
-            // What comes again comes perhaps after the move.
+            // Keep the first baseline, because a repeated acknowledgement may arrive after the move.
             WorkerReport::Acknowledged { counters, .. } => {
                 leg.lost_before = leg.lost_before.or(counters.map(|counters| counters.lost_packets));
                 leg.missed_before = leg.missed_before.or(counters.map(|counters| counters.missed_frames));
@@ -209,10 +215,10 @@ impl Drain {
         }
     }
 
-    /// Cancels; the node goes back into service.
+    /// Cancels the drain, which returns the node to service.
     ///
     /// # Errors
-    /// `Err(phase)` when it is too late; the drain then goes on unchanged.
+    /// Returns the current phase if it is too late to cancel. The drain is then unchanged.
     pub fn cancel(&mut self, now: Mono, wall: UnixMillis) -> Result<Vec<Action>, Phase> {
         if self.live.over || !transition::can_be_cancelled(self.phase) {
             return Err(self.phase);
@@ -231,13 +237,14 @@ impl Drain {
         &self.order
     }
 
-    /// Somebody needs it, whoever began it.
+    /// Marks the drain as requested by an operator, regardless of what started it. If `machine` is true, the machine is
+    /// kept too.
     pub fn keep(&mut self, machine: bool) {
         self.order.keep(machine);
     }
 
-    /// The cloud needs it: no plan takes it back, and it does not give itself up. `keep`: the machine stays, unless an operator
-    /// has said what becomes of it.
+    /// Marks the drain as required by the cloud provider, so that no scaling plan can cancel it and it never aborts. If
+    /// `keep` is true, the machine is kept, unless an operator has already decided what happens to it.
     pub const fn leave_to_cloud(&mut self, keep: bool) {
         self.order.keep |= keep && !self.order.by_hand;
         self.order.plan = None;
@@ -251,19 +258,20 @@ impl Drain {
         self.phase
     }
 
-    /// Those that are over.
+    /// The phases that have finished.
     pub fn phases(&self) -> &[PhaseTime] {
         &self.phases
     }
 
-    /// When the last phase ends at the latest, if no more cameras move.
+    /// The latest time at which the last phase ends, assuming that no more cameras move.
     pub fn deadline(&self) -> UnixMillis {
         let longest = self.settings.total(self.ingestion) + self.moved_after;
         self.end_after_newcomers(UnixMillis(self.started.0 + longest.as_millis() as u64))
     }
 
-    /// Legs that are asked to move now, and streams that legs read, as many as gossip takes. Who moves must know where to; of the
-    /// others those come first whose cameras go first. The rest is told as these go.
+    /// Selects as many moving legs and streams as fit into a gossip report. Moving legs come first, because their
+    /// workers need a destination. The other streams follow in the order in which their cameras move. Entries that do
+    /// not fit are reported once earlier ones are gone.
     fn told(&self, publishes: impl Fn(&StreamName) -> bool) -> (Vec<LegId>, BTreeSet<&StreamName>) {
         let here = self.legs.iter().filter(|(_, leg)| leg.end == LegEnd::Here);
         let mut legs: Vec<(bool, &StreamName, &LegId)> =
@@ -271,7 +279,7 @@ impl Drain {
         legs.sort_unstable();
         let (mut moving, mut streams, mut bytes_left) = (Vec::new(), BTreeSet::new(), TOLD);
         for (stays, stream, id) in legs {
-            // In JSON: `"ID",` and `"STREAM":[254,253,252],`, and `"STREAM",` once more where its camera publishes.
+            // The JSON size of `"ID",` and `"STREAM":[254,253,252],`, plus another `"STREAM",` for a publishing camera.
             let of_leg = if stays { 0 } else { id.as_str().len() + 3 };
             let names = 1 + usize::from(publishes(stream));
             let of_stream = if streams.contains(stream) { 0 } else { names * (stream.as_str().len() + 3) + 14 };
@@ -285,12 +293,12 @@ impl Drain {
         (moving, streams)
     }
 
-    /// What goes into gossip.
+    /// Builds the report that is published through gossip.
     pub fn report(&self) -> DrainReport {
         let publishes = |stream: &StreamName| self.cameras.get(stream).is_some_and(CameraProgress::is_cut_first);
         let (moving, streams) = self.told(publishes);
         let (mut nodes, mut bytes_left): (Vec<NodeId>, _) = (Vec::new(), TOLD_OF_NODES);
-        // A worker of a stream whose nodes have no room goes to one of those told, or through the load balancer.
+        // If a stream's successors do not fit, its workers use another listed node or the load balancer.
         let mut index = |node: &NodeId| -> Option<u8> {
             if let Some(at) = nodes.iter().position(|known| known == node) {
                 return u8::try_from(at).ok();
@@ -322,7 +330,7 @@ impl Drain {
         }
     }
 
-    /// What is shown live.
+    /// Builds the live status that operators see.
     pub fn view(&self, now: Mono) -> DrainView {
         let (spent, longest) = (self.spent_in_phase(now), transition::deadline(self, self.phase) + self.progress());
         DrainView {
@@ -338,12 +346,13 @@ impl Drain {
         }
     }
 
-    /// Whether MediaMTX was looked at in this phase: an older look may miss who came since.
+    /// Whether MediaMTX has been polled during this phase. An older sample may lack clients that have connected since.
     pub(crate) fn has_looked(&self, seen: &Observation) -> bool {
         seen.looked.is_some_and(|looked| looked >= self.live.phase_entered)
     }
 
-    /// What there is to say while a phase waits for its first look at MediaMTX: as a rule that comes at once.
+    /// The blockers to show while a phase waits for its first MediaMTX sample. There are none at first, because the
+    /// sample usually arrives immediately.
     pub(crate) fn silence(&self, now: Mono) -> Vec<Blocker> {
         let is_silent = now.since(self.live.phase_entered) >= SILENT_AFTER;
         is_silent.then_some(Blocker::ServerSilent).into_iter().collect()
@@ -353,13 +362,14 @@ impl Drain {
         now.since(self.live.phase_entered) + self.live.spent_before
     }
 
-    /// The pace of disconnections may need longer than the deadline leaves: never all at once. Of all that were here in
-    /// this phase, not of those left: else the time would run out twice as fast as they go.
+    /// Extra time after the deadline for disconnecting clients at the configured rate. It is based on the peak
+    /// connection count, because a grace period based on the remaining count would shrink while it elapses and end
+    /// halfway.
     pub(crate) fn grace_for_disconnects(&self) -> Duration {
         Duration::from_secs_f64(self.live.most_here as f64 / self.settings.pace() + 2.0)
     }
 
-    /// What a restarted agent needs of it: equal as long as nothing has to be written to disk again.
+    /// Returns the state that a restarted agent needs. The result changes only when the drain has to be saved again.
     #[must_use]
     pub fn lasting(&self) -> Self {
         let mut lasting = Self { live: Live::default(), ..self.clone() };
@@ -373,7 +383,7 @@ impl Drain {
             let here = std::mem::replace(&mut self.live.viewers_here, viewers.collect());
             let left = here.iter().filter(|(viewer, _)| !self.live.viewers_here.contains_key(*viewer));
             let left = left.filter(|(viewer, _)| !self.live.disconnecting.contains_key(*viewer));
-            // Of a camera that was sent on MediaMTX disconnects them.
+            // MediaMTX disconnects the viewers of a camera that was handed over, so they did not leave voluntarily.
             let (cut, left): (Vec<_>, Vec<_>) = left.partition(|(_, stream)| self.has_sent_on(stream));
             self.viewers_disconnected += cut.len() as u32;
             self.viewers_left += left.len() as u32;

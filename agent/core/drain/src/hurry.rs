@@ -1,4 +1,5 @@
-//! A machine that is gone at a known time: what the drain may take is made to fit. Workers first, viewers get what is left.
+//! Shortens a drain to fit before a known termination time of the machine. Workers have priority, and viewers get the
+//! remaining time.
 
 use std::time::Duration;
 
@@ -7,18 +8,20 @@ use mtxfleet_wire::Mono;
 use crate::drain::Drain;
 use crate::settings::DrainSettings;
 
-/// Of the time that is left this part is kept for the record, and for the answer that lets the machine go.
+/// One tenth of the remaining time is reserved for writing the record and for confirming the termination to the cloud
+/// provider.
 const KEPT: u32 = 10;
-/// Each of the two phases that disconnect readers has this much beyond its deadline.
+/// The combined minimum grace period of the two phases that disconnect readers, 2 s each.
 const GRACES: Duration = Duration::from_secs(4);
-/// All are cut at the end in any case: a pace that spares the other nodes must not outlast the machine. Viewers still go evenly
-/// over `viewer_cut`.
+/// The disconnect rate when time is short. Termination drops every client anyway, so a gentler rate must not outlast
+/// the machine. Viewers are still spread evenly over `viewer_cut`.
 const DISCONNECTS_PER_SECOND: f64 = 500.0;
-/// What no deadline ends is waited for until so long before the machine is gone: the record is written then.
+/// Blockers that outlast deadlines are abandoned this long before termination, to leave time for writing the record.
 const RECORD_MARGIN: Duration = Duration::from_secs(5);
 
 impl Drain {
-    /// The machine is gone in `left`. What fits stays as it is, and no deadline grows.
+    /// Tells the drain that the machine will be terminated in `left`. Deadlines are shortened only if they do not fit,
+    /// and are never extended.
     pub fn hurry(&mut self, now: Mono, left: Duration) {
         self.settings = self.settings.within(left, self.ingestion);
         if self.live.gone.is_none_or(|known| now + left < known) {
@@ -26,7 +29,8 @@ impl Drain {
         }
     }
 
-    /// So many are to be disconnected, from then on: faster, if the machine would be gone before that is done.
+    /// Raises the disconnect rate if disconnecting `left` clients, starting at `from`, would not finish before
+    /// termination.
     pub(crate) fn hurry_disconnects(&mut self, from: Mono, left: usize) {
         let pace = self.settings.pace();
         let lasts = Duration::from_secs_f64(left as f64 / pace) + self.settings.cleanup_deadline;
@@ -35,7 +39,7 @@ impl Drain {
         }
     }
 
-    /// When what takes `rest` has to begin; `None`: there is time.
+    /// The latest start time for work that takes `rest`, or `None` if no termination is scheduled.
     pub(crate) fn latest(&self, rest: Duration) -> Option<Mono> {
         self.live.gone.map(|gone| Mono(gone.0.saturating_sub(rest + GRACES + RECORD_MARGIN)))
     }
@@ -46,7 +50,7 @@ impl Drain {
 }
 
 impl DrainSettings {
-    /// The same for a drain that has to be over in `left`.
+    /// Returns these settings, shortened so that the drain finishes within `left`.
     #[must_use]
     pub fn within(&self, left: Duration, of_ingestion: bool) -> Self {
         let time = left - left / KEPT;

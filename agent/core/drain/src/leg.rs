@@ -1,46 +1,47 @@
-//! A worker's connection in a drain.
+//! The state of one leg, which is a worker's connection to a stream, during a drain.
 
 use std::time::Duration;
 
 use mtxfleet_wire::{LegEnd, Mono, NodeId, StitchCounters, StreamName, WorkerId};
 use serde::{Deserialize, Serialize};
 
-/// A worker that could not move is ordered once more so long after it said so.
+/// A worker that reported a failed move is told to move again after this delay.
 const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
-/// How far a worker's leg has come.
+/// The progress of one leg's move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LegProgress {
     pub worker: WorkerId,
     pub stream: StreamName,
-    /// Where it reads; `None`: here.
+    /// The node that the leg is connected to, or `None` for this node.
     pub at: Option<NodeId>,
-    /// It reads at its camera's next owner until it can go back to a distribution node.
+    /// The leg reads from the camera's next owner until the worker can return to a distribution node.
     pub bridge: bool,
     pub acknowledged: bool,
-    /// Its notice went out since this agent started: one that was killed may have recorded the leg and told nobody.
+    /// The notice has been sent since the agent started. This is not saved, because an agent may be killed between
+    /// saving a leg and notifying its worker.
     #[serde(skip)]
     pub told: bool,
-    /// It was ordered to move, since this agent started.
+    /// The leg has been told to move since the agent started.
     pub asked: bool,
-    /// It was ordered to move.
+    /// The leg has been told to move at least once during this drain.
     pub asked_once: bool,
-    /// Where its worker says it went; known before it is seen to be gone.
+    /// The destination that the worker reported. It can be known before the old session disappears.
     pub moved_to: Option<NodeId>,
     pub end: LegEnd,
     pub counters: Option<StitchCounters>,
-    /// Packets that its worker had lost before the drain, and frames that it had missed.
+    /// The packets that the worker had lost before the drain. `missed_before` is the same baseline for frames.
     pub lost_before: Option<u64>,
     pub missed_before: Option<u64>,
     pub extra_pause_ms: Option<u64>,
-    /// Why it could not move, as its worker says; it is asked again after a while.
+    /// The worker's reason for a failed move. The move is retried after a delay.
     pub failed: Option<String>,
     #[serde(skip)]
     pub failed_since: Option<Mono>,
 }
 
 impl LegProgress {
-    /// Where it was to go may have been away for a moment.
+    /// Allows a failed move to be retried after a delay, because the destination may have been down only briefly.
     pub(crate) fn ask_again(&mut self, now: Mono) {
         if self.failed.is_some() && now.since(*self.failed_since.get_or_insert(now)) >= ASKED_AGAIN_AFTER {
             (self.asked, self.failed, self.failed_since) = (false, None, None);

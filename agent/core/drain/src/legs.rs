@@ -1,4 +1,4 @@
-//! What a drain knows of workers' legs, and what it tells their workers.
+//! Tracks workers' legs during a drain and builds the notices that are sent to the workers.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use crate::leg::LegProgress;
 use crate::observation::{Observation, ObservedLeg, Successor};
 use crate::ranking::keep_order;
 
-/// Legs that have ended and are told one by one in the record: a node has hundreds. A client may make new ones all the
-/// time, and the whole is written to disk when it changes.
+/// The maximum number of ended legs listed in the record. A node normally has hundreds. The limit exists because a
+/// client can keep creating legs, and the whole state is written to disk on every change.
 const ENDED_LEGS_KEPT: usize = 2_000;
 
 impl Drain {
@@ -19,13 +19,14 @@ impl Drain {
         let progress = self.legs.get(leg)?;
         let (worker, stream) = (progress.worker.clone(), progress.stream.clone());
         let all = keep_order(&mut self.order_of_nodes, &stream, candidates).into_iter().map(|node| node.told(&stream));
-        // The last place is for a warm one, whichever that is by now.
+        // Reserve the last slot for a node that has the stream open, regardless of its rank.
         let told = all.enumerate().filter(|(place, candidate)| candidate.warm || *place < CANDIDATES_TOLD - 1);
         let candidates = told.map(|(_, candidate)| candidate).take(CANDIDATES_TOLD).collect();
         Some(LegNotice { leg: leg.clone(), worker, candidates, stream, reason: MoveReason::NodeLeaves })
     }
 
-    /// What the first notice says of a leg. A camera's next owner is not known yet.
+    /// Builds the first notice for a leg. For a camera on this node it lists no candidates, because the next owner is
+    /// not known yet.
     fn first_notice(&mut self, leg: &LegId, candidates: &[Successor]) -> Option<LegNotice> {
         let progress = self.legs.get(leg)?;
         let reason = match self.cameras.get(&progress.stream) {
@@ -38,7 +39,8 @@ impl Drain {
         Some(LegNotice { leg: leg.clone(), worker, stream, candidates: Vec::new(), reason })
     }
 
-    /// Legs that came are told, in whatever phase; legs that went have moved, unless they were disconnected.
+    /// Notifies the workers of new legs, in any phase. A leg that has disappeared counts as moved unless it or its
+    /// camera was disconnected.
     pub(crate) fn note_legs(&mut self, seen: &Observation, actions: &mut Vec<Action>) {
         if seen.looked.is_none() {
             return;
@@ -51,7 +53,7 @@ impl Drain {
                 stream: leg.stream.clone(),
                 at: leg.at.clone(),
                 bridge: bridge(leg),
-                // A worker knows of the bridge that it built.
+                // A bridge leg needs no notice, because the worker opened it on request.
                 acknowledged: bridge(leg),
                 told: false,
                 asked: false,
@@ -70,7 +72,7 @@ impl Drain {
         let mut untold = Vec::new();
         for (id, leg) in &mut self.legs {
             leg.ask_again(seen.now);
-            // Its node may have said nothing for a moment.
+            // The leg has reappeared. Its node may have missed a report.
             if matches!(leg.end, LegEnd::Moved(_)) && listed.contains(id) {
                 leg.end = LegEnd::Here;
             }
@@ -91,7 +93,7 @@ impl Drain {
         }
     }
 
-    /// Of the legs that have ended those that say least go first: nobody told their worker anything, or it never answered.
+    /// Removes ended legs above the limit, starting with unacknowledged legs, which carry the least information.
     fn forget_ended_legs(&mut self) {
         let ended = |leg: &LegProgress| leg.end != LegEnd::Here;
         let more = self.legs.values().filter(|leg| ended(leg)).count().saturating_sub(ENDED_LEGS_KEPT);

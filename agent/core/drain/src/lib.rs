@@ -1,27 +1,29 @@
-//! The drain: five phases that take a node out of service without losing one video frame.
+//! The drain state machine, which takes a node out of service in five phases without making workers lose frames. The
+//! node crate drives it and carries out the actions that it returns.
 //!
 //! ```text
-//!  order
+//!  request
 //!    |        1                2                  3                   4                5
 //!    +-> pre-notification -> load balancer -> worker migration -> viewer draining -> cleanup -> ended
 //!              |                |                  |                   |
 //!              +----------------+------- cancel ---+-------------------+---------------------> ended
 //! ```
 //!
-//! | phase | file | does | ends when |
+//! | Phase | Module | What it does | Ends when |
 //! |---|---|---|---|
-//! | 1 | [`phase_1_pre_notification`] | tells workers and load balancers | every known leg has acknowledged |
-//! | 2 | [`phase_2_load_balancer`] | waits for the balancers | each polled again after being told, and nobody new came |
-//! | 3 | [`phase_3_worker_migration`] | orders legs to move, in batches | no leg and no other worker is left, and no balancer sends newcomers |
-//! |   | [`phase_3_camera_migration`] | in its place on an ingestion node: hands cameras over | no camera is left, no worker bridges |
-//! | 4 | [`phase_4_viewer_draining`] | lets viewers leave, then cuts those left, paced | no viewer is left |
-//! | 5 | [`phase_5_cleanup`] | verifies that nobody is left, writes the record | nobody is left |
+//! | 1 | [`phase_1_pre_notification`] | Notifies workers and load balancers | Every leg is acknowledged |
+//! | 2 | [`phase_2_load_balancer`] | Waits for the balancers | Each has polled twice and new sessions have stopped |
+//! | 3 | [`phase_3_worker_migration`] | Moves legs in batches | No worker remains and balancers have stopped routing here |
+//! | 3 | [`phase_3_camera_migration`] | Hands over an ingestion node's cameras | No camera or bridge leg remains |
+//! | 4 | [`phase_4_viewer_draining`] | Lets viewers leave, then disconnects the rest | No viewer remains |
+//! | 5 | [`phase_5_cleanup`] | Checks for sessions, produces the record | No session remains |
 //!
-//! [`CameraMove`] is phase 3 of an ingestion node by itself: some cameras change hands, and their node stays in service.
+//! [`CameraMove`] runs phase 3 of an ingestion node on its own, to hand over some cameras while the node stays in
+//! service.
 //!
-//! Each phase has a deadline at which it ends all the same, and says what it was waiting for ([`Blocker`]).
-//! Pure: the machine is given an [`Observation`] and time, and answers with [`Action`]s. It is serialised
-//! whole, so that an agent that was killed goes on where it was ([`Drain::resume`]).
+//! A phase that reaches its deadline ends anyway and records what it was waiting for ([`Blocker`]). The state machine
+//! performs no I/O. It receives an [`Observation`], which includes the time, and returns [`Action`]s. Its state is
+//! serializable, so a restarted agent can continue the drain ([`Drain::resume`]).
 
 mod action;
 mod blockers;

@@ -1,9 +1,11 @@
-//! Load balancers that go on sending newcomers for a while after they were told not to, as AWS's network load balancers do for up to
-//! two minutes. Who is cut meanwhile comes back through them, perhaps to this very node, and would be cut once more.
+//! Handles load balancers that keep routing new connections to a draining node, as AWS Network Load Balancers do for up
+//! to two minutes. A client that is disconnected during this period could reconnect to the same node and be
+//! disconnected again.
 //!
-//! So phase 3 lasts until that is over. Workers and pulled cameras are led over at once. Viewers, other readers and cameras that publish
-//! are cut after it, and whoever comes meanwhile is served as all are. Where the machine is gone sooner, they are cut as late as the rest
-//! of the drain allows, and nobody waits where there is nobody to spare.
+//! Phase 3 therefore lasts until the period ends. Workers and pulled cameras move immediately. Viewers, other readers
+//! and publishing cameras are disconnected afterwards, and new clients are served normally in the meantime. If the
+//! machine is terminated sooner, clients are disconnected as late as the rest of the drain allows, and the wait is
+//! skipped if no client would benefit.
 
 use std::time::Duration;
 
@@ -22,12 +24,13 @@ impl Drain {
         }
     }
 
-    /// Whether a session that comes is no sign of a balancer that has not heard.
+    /// Whether new sessions are still expected, in which case they do not indicate that a balancer has missed the
+    /// drain.
     pub(crate) fn expects_newcomers(&self, now: Mono) -> bool {
         self.live.newcomers_until > now
     }
 
-    /// Why nobody is to be cut in the third phase yet.
+    /// Returns a blocker while phase 3 must postpone disconnects.
     pub(crate) fn spares(&self, seen: &Observation) -> Option<Blocker> {
         let until = self.spared_until();
         let left = until.since(seen.now);
@@ -37,7 +40,7 @@ impl Drain {
         waits.then_some(Blocker::NewcomersSent { left_ms: left.as_millis() as u64 })
     }
 
-    /// What will have been spent of this phase when people may be cut; zero where nobody who is cut is sent back.
+    /// The time into this phase at which disconnects may start, or zero if they are not postponed.
     pub(crate) fn spared(&self) -> Duration {
         let until = self.spared_until();
         if until > self.live.phase_entered {
@@ -47,13 +50,13 @@ impl Drain {
         }
     }
 
-    /// How long viewers have in the fourth phase, the cut included.
+    /// The time that viewers get in phase 4, including the period in which they are disconnected.
     pub(crate) fn viewer_window(&self) -> Duration {
         let (window, spared) = (self.settings.viewer_window, self.spared());
         if spared.is_zero() { window } else { window.max(spared + self.settings.viewer_cut) }
     }
 
-    /// `end`, or later: the phases that follow the wait take as long as ever.
+    /// Returns `end`, postponed if necessary so that the phases after the wait keep their full duration.
     pub(crate) fn end_after_newcomers(&self, end: UnixMillis) -> UnixMillis {
         let rest = self.rest(Phase::WorkerMigration).as_millis() as u64;
         let late = UnixMillis(self.newcomers_until_wall.0 + rest);
@@ -65,7 +68,7 @@ impl Drain {
         latest.map_or(self.live.newcomers_until, |latest| latest.min(self.live.newcomers_until))
     }
 
-    /// What the drain may take from the moment on at which people are cut in this phase.
+    /// The maximum remaining duration of the drain, counted from when disconnects start in `phase`.
     fn rest(&self, phase: Phase) -> Duration {
         let settings = &self.settings;
         if phase == Phase::ViewerDraining {

@@ -1,44 +1,45 @@
-//! What the machine is shown each time it is asked to go on.
+//! The input of the drain state machine. The node builds an [`Observation`] from MediaMTX samples, load balancer polls
+//! and gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_wire::{Bitrate, CameraSource, Candidate, LegId, Mono, NodeId, StreamName, UnixMillis, WorkerId};
 
-/// One look at the draining node and at those that can take over.
+/// A snapshot of the draining node and of the nodes that can take over.
 #[derive(Debug, Clone, Default)]
 pub struct Observation {
     pub now: Mono,
     pub wall: UnixMillis,
-    /// When the lists of connections below were taken; `None` while MediaMTX does not answer, which leaves them empty
-    /// and proves nothing.
+    /// When the connection lists below were sampled. This is `None` while MediaMTX is not responding. The lists are
+    /// then empty, which does not mean that the clients have left.
     pub looked: Option<Mono>,
     pub legs: Vec<ObservedLeg>,
-    /// RTSP readers that count as workers, but have no leg id and so cannot be told.
+    /// RTSP readers that count as workers but have no leg ID, so they cannot be told to move.
     pub readers: Vec<Reader>,
     pub viewers: Vec<Reader>,
-    /// How often each load balancer has asked since it was first answered `drain`.
+    /// How often each load balancer has polled since it first received the `drain` state.
     pub polls_since_told: BTreeMap<String, Polls>,
-    /// Balancers that polled in the time before the drain.
+    /// The load balancers that polled before the drain began.
     pub known_pollers: BTreeSet<String>,
-    /// When a session that was not there before was last seen.
+    /// When a new session last appeared.
     pub last_new_session: Option<Mono>,
-    /// Until then load balancers that were told `drain` may send newcomers here all the same.
+    /// Load balancers may route new connections here until this time, although they have received the `drain` state.
     pub newcomers_until: Option<Mono>,
-    /// Healthy nodes of this role.
+    /// The other healthy nodes with the same role.
     pub candidates: Vec<Successor>,
-    /// Where recordings are to be kept: how many are here only.
+    /// The upload progress of recordings, if an archive is configured.
     pub archived: Option<Archived>,
-    /// What only an ingestion node has.
+    /// Present only on an ingestion node.
     pub ingestion: Option<IngestionSide>,
 }
 
 impl Observation {
-    /// Of an ingestion node; none elsewhere.
+    /// The cameras of an ingestion node. Empty on other nodes.
     pub(crate) fn cameras(&self) -> impl Iterator<Item = &ObservedCamera> {
         self.ingestion.iter().flat_map(|side| &side.cameras)
     }
 
-    /// Of all who are connected here.
+    /// The IDs of all sessions on this node.
     pub(crate) fn sessions(&self) -> impl Iterator<Item = &String> {
         let legs = self.legs.iter().map(|leg| &leg.session);
         let others = self.readers.iter().chain(&self.viewers).map(|reader| &reader.session);
@@ -47,31 +48,32 @@ impl Observation {
     }
 }
 
-/// How far recordings are in object storage. By default: nobody has looked.
+/// The progress of uploading recordings to object storage. The default value means that no check has run yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Archived {
-    /// What was recorded by then counts.
+    /// When the check ran. It covers the recordings written up to this time.
     pub looked: Mono,
-    /// Not there yet.
+    /// The number of recordings that have not been uploaded yet.
     pub left: u32,
-    /// Why the storage does not take them.
+    /// The reason why uploads are failing.
     pub why: Option<String>,
 }
 
-/// What an ingestion node sees of its cameras, and of those that read them elsewhere.
+/// An ingestion node's view of its cameras and of their readers on other nodes.
 #[derive(Debug, Clone, Default)]
 pub struct IngestionSide {
-    /// Streams that this node has from their cameras.
+    /// The streams that this node receives directly from cameras.
     pub cameras: Vec<ObservedCamera>,
-    /// Legs that read these at nodes which pull them from here.
+    /// Legs that read this node's cameras through nodes that pull from this node.
     pub legs_elsewhere: Vec<ObservedLeg>,
-    /// Legs at other ingestion nodes.
+    /// Legs on other ingestion nodes.
     pub legs_at_owners: Vec<ObservedLeg>,
     /// Healthy distribution nodes.
     pub distribution: Vec<Successor>,
-    /// Healthy ingestion nodes that have a camera's stream too, and deliver it.
+    /// For each stream, another healthy ingestion node that also receives and serves it.
     pub owners: BTreeMap<StreamName, Owner>,
-    /// Workers that still read this node's recordings, or read its cameras and are away: they may want to.
+    /// The number of workers that are reading this node's recordings, or that may need them because they lost their
+    /// connection to its cameras.
     pub recording_readers: u32,
 }
 
@@ -81,16 +83,16 @@ impl IngestionSide {
     }
 }
 
-/// A stream that this node has from its camera.
+/// A stream that this node receives directly from a camera.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedCamera {
     pub stream: StreamName,
     pub source: CameraSource,
-    /// A reader gets it here. A pulled camera that cannot be reached is listed and not available.
+    /// Whether the stream can be read on this node. An unreachable pulled camera is listed but not available.
     pub available: bool,
-    /// The session of a camera that publishes.
+    /// The session ID, if the camera is a publisher.
     pub session: Option<String>,
-    /// Connections of distribution nodes.
+    /// The connections of distribution nodes that pull this stream.
     pub pulls: Vec<Pull>,
 }
 
@@ -99,7 +101,8 @@ pub struct ObservedCamera {
 pub struct Pull {
     pub session: String,
     pub node: NodeId,
-    /// It is a leg of that node's relay, which goes to the next owner by itself, and is not to be cut before.
+    /// The connection belongs to that node's relay, which switches to the next owner on its own and should not be
+    /// disconnected first.
     pub moves: bool,
 }
 
@@ -109,11 +112,11 @@ pub struct Owner {
     pub node: NodeId,
     /// `host:port` of its RTSP server.
     pub rtsp: String,
-    /// Since when, by its clock.
+    /// When the owner got the stream, by the owner's clock.
     pub since: UnixMillis,
 }
 
-/// A load balancer's polls since the word `drain` was there for it.
+/// A load balancer's polls since the node's state changed to `drain`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Polls {
     pub first: Mono,
@@ -125,14 +128,14 @@ pub struct ObservedLeg {
     pub leg: LegId,
     pub worker: WorkerId,
     pub stream: StreamName,
-    /// The node that it reads at; `None`: this one.
+    /// The node that the leg is connected to, or `None` for this node.
     pub at: Option<NodeId>,
-    /// MediaMTX's id of its session; empty where it reads elsewhere.
+    /// The MediaMTX session ID. Empty if the leg is on another node.
     pub session: String,
     pub bitrate: Option<Bitrate>,
 }
 
-/// A connection that can only be ended.
+/// A connection that cannot be told to move and can only be disconnected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reader {
     pub session: String,
@@ -145,14 +148,14 @@ pub struct Successor {
     pub node: NodeId,
     /// `host:port` of its RTSP server.
     pub rtsp: String,
-    /// Outbound bits per second it can take on; `None` when it did not say.
+    /// The spare outbound bandwidth, or `None` if the node did not report it.
     pub spare: Option<Bitrate>,
-    /// Streams that it has open.
+    /// The streams that the node already has open.
     pub warm: BTreeSet<StreamName>,
 }
 
 impl Successor {
-    /// As a worker of this stream is told of it.
+    /// Describes this node for a notice to a worker of `stream`.
     pub(crate) fn told(&self, stream: &StreamName) -> Candidate {
         Candidate { node: self.node.clone(), rtsp: self.rtsp.clone(), warm: self.warm.contains(stream) }
     }

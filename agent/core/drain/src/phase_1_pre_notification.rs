@@ -1,8 +1,8 @@
-//! Phase 1, pre-notification: the workers hear that they will have to move, and where to.
+//! Phase 1, pre-notification: workers learn that they will have to move, and where to.
 //!
-//! The notices themselves go out as soon as a leg is seen, here or in a later phase (`Drain::note_legs`): a worker that
-//! connects in the middle of a drain is told as well. The load balancers are told at the same moment, and the nodes that
-//! are first choice for a stream open it, since with smart codecs a keyframe can be 20 s away.
+//! `Drain::note_legs` sends a notice as soon as it sees a leg, in any phase, so a worker that connects mid-drain is
+//! notified too. Load balancers are notified at the same time. Each stream's first-choice successor opens the stream
+//! now, because cameras with smart codecs can take 20 s to send a keyframe.
 
 use mtxfleet_wire::LegEnd;
 
@@ -12,7 +12,7 @@ use crate::observation::Observation;
 use crate::transition::Step;
 
 pub(crate) fn step(drain: &Drain, seen: &Observation) -> Step {
-    // A look from before the order may miss a worker that came since.
+    // A sample from before the drain began may lack a worker that has connected since.
     if seen.looked.is_none_or(|looked| looked <= drain.live.begun) {
         return Step::Wait(drain.silence(seen.now));
     }

@@ -1,7 +1,9 @@
-//! Phase 2, load balancer update: nothing new comes. They were told in phase 1; here they are seen to have heard.
+//! Phase 2, load balancer update: confirms that the load balancers, which were notified in phase 1, have stopped
+//! sending connections.
 //!
-//! A poll that is answered `drain` is one thing, a balancer that has taken it in another: so each must poll *again*.
-//! Then no new session for a while, since some balancers go on routing for long after they say that they do not.
+//! Answering a poll with `drain` does not prove that the balancer has applied it, so each balancer must poll a second
+//! time. The phase then waits for a period without new sessions, because some balancers keep routing long after they
+//! report that they have stopped.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +12,7 @@ use crate::drain::Drain;
 use crate::observation::Observation;
 use crate::transition::Step;
 
-/// The poll that is answered `drain`, and the one that shows the balancer has it.
+/// The first poll receives `drain`, and the second shows that the balancer has processed it.
 const POLLS_NEEDED: u32 = 2;
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation) -> Step {
@@ -29,7 +31,7 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation) -> Step {
     }
     let quiet_since = seen.last_new_session.unwrap_or_default().max(drain.live.begun);
     let quiet_for = seen.now.since(quiet_since);
-    // Where newcomers come in any case the third phase waits for their end, and workers need not.
+    // If new connections are expected anyway, phase 3 waits for them to stop, so workers can start moving now.
     if quiet_for < drain.settings.quiet && !drain.expects_newcomers(seen.now) {
         blockers.push(Blocker::NotQuiet { session_ago_ms: quiet_for.as_millis() as u64 });
     }

@@ -1,27 +1,29 @@
-//! Phase 3 on an ingestion node: its cameras move, and those who read them lose nothing that can be kept.
+//! Phase 3 on an ingestion node: moves the cameras to other nodes with as little loss as possible for their readers.
 //!
-//! A **pulled** camera. Its next owner pulls it too, with a numbering of its own, since each connection to a camera has
-//! one. Then, for each stream:
+//! For a **pulled** camera, the next owner opens a second connection to the camera, which has its own RTP sequence
+//! numbers and timestamps. Each stream then goes through these steps:
 //!
 //! ```text
-//!  no other owner ---> bridging ----------------> pulls end ---------> returning ---------------> let go
-//!                      workers open a leg         distribution nodes   workers go back to their   MediaMTX here drops
+//!  no other owner ---> bridging ----------------> pulls end ---------> returning ---------------> release
+//!                      workers open a leg         distribution nodes   workers return to their    MediaMTX here drops
 //!                      straight to the owner;     lose their source,   distribution node, which   the path
-//!                      their stitch aligns it     and ask for it       pulls from the owner now
-//!                      by content                 anew
+//!                      their stitch aligns it     and resolve it       pulls from the owner now
+//!                      by content                 again
 //! ```
-//! No worker loses a frame. Who else reads the stream at a distribution node is cut once, with its source; unless that node
-//! relays (`distribution.source = "relay"`): it opens a leg at the next owner by itself, and nobody who reads there notices.
+//! Workers lose no frames. Other readers on a distribution node are disconnected once, when that node loses its source.
+//! A node in relay mode (`distribution.source = "relay"`) avoids this by opening its own leg to the next owner.
 //!
-//! A camera that a balancer **holds** is published to its next owner too, and moves in the same way; to let go is to end its session.
+//! A **held** camera, whose connection ends at the balancer, is also published to its next owner and moves in the same
+//! way. Releasing it means closing its session.
 //!
-//! Any other **pushed** camera is disconnected, and comes back through the load balancer, elsewhere: first one, then more at a time
-//! for each that was seen at its new owner. What it does not send meanwhile is in the record. While a load balancer still sends
-//! newcomers here none is disconnected: it could come back to this node (`newcomers`).
+//! Any other **publishing** camera is disconnected and reconnects to another node through the load balancer. One camera
+//! goes first, and each successful reconnect allows more to go concurrently. The record shows how many frames each
+//! camera did not send. No camera is disconnected while a load balancer may still route it back to this node (see
+//! `newcomers`).
 //!
-//! The deadline counts from the last camera that moved: as long as they go, they are not hurried. Whoever is left then is cut.
-//! But a drain that a plan began saves money, and nobody needs the node gone: it is given up rather than that cameras are cut
-//! which have nowhere to go.
+//! The deadline restarts whenever a camera moves. When it expires, all remaining clients are disconnected. The
+//! exception is a drain started by a scaling plan, which only saves money. Such a drain aborts rather than disconnect
+//! cameras that have no other node.
 
 use std::time::Duration;
 
@@ -35,27 +37,34 @@ use crate::phase_3_worker_migration::{SpareBandwidth, disconnect_readers, discon
 use crate::ranking::rank;
 use crate::transition::Step;
 
-/// So long another owner is known before a distribution node is made to ask where the stream is: what gossip needs to
-/// tell all of them, several times over.
+/// How long the next owner must be known before distribution nodes are forced to resolve the stream again. This is
+/// several times the gossip propagation time.
 const HEARD_BY_ALL: Duration = Duration::from_secs(1);
-/// A relay is waited for so long since the next owner was seen: one that has not come there by then asks anew, as others do.
+/// How long a relay gets to switch after the next owner appears. It is then disconnected and resolves the stream again
+/// like any other node.
 const RELAY_PATIENCE: Duration = Duration::from_secs(45);
-/// A disconnected camera is waited for so long before the next one is disconnected.
+/// How long to wait for a disconnected camera to reconnect before disconnecting the next one.
 const CAMERA_PATIENCE: Duration = Duration::from_secs(20);
-/// A worker's count of what it did not get is waited for so long after its camera is back: it may wait for a keyframe.
+/// How long to wait for a worker's loss report after its camera has reconnected. The worker may be waiting for a
+/// keyframe.
 const COUNT_PATIENCE: Duration = Duration::from_secs(15);
-/// For each camera that came back elsewhere so many more may be away at the same time: the way there works.
+/// Each camera that reconnects to another node shows that reconnecting works, and raises the concurrency limit by this
+/// amount.
 const MORE_FOR_EACH_RETURN: usize = 3;
-/// A camera that is back at all is back by then; for those that take longer no others are made ready.
+/// Most cameras reconnect within this time. Only cameras disconnected more recently count when withdrawing claims for
+/// the next batch.
 const BACK_SOON: Duration = Duration::from_secs(2);
-/// The others' balancer and servers take them in at this pace.
+/// The maximum number of cameras that reconnect concurrently, which limits the load on the balancer and the other
+/// nodes.
 const AWAY_AT_MOST: usize = 32;
-/// One that comes back here, since its balancer has not heard yet, is recorded for so long before it is sent away again.
+/// If a balancer that has missed the drain routes a camera back here, the camera is recorded for this long before it is
+/// disconnected again.
 const RETURNS_HERE_FOR: Duration = Duration::from_secs(3);
-/// So many that did not come back, or a tenth of those that did, if that is more: something is wrong with where they connect, and no
-/// more are sent away early.
+/// Disconnects stop until the deadline once this many cameras have failed to reconnect, or a tenth of the number that
+/// succeeded if that is more. So many failures suggest that the cameras cannot reach the other nodes.
 const MISSING_AT_MOST: usize = 3;
-/// A pulled camera that delivers nothing for so long holds the drain up no more: two attempts of MediaMTX, 5 s apart.
+/// A pulled camera that sends no data for this long stops blocking the drain. This covers two MediaMTX retries, 5 s
+/// apart.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(12);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, side: &IngestionSide, actions: &mut Vec<Action>) -> Step {
@@ -76,20 +85,20 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, side: &IngestionSide, 
     }
 }
 
-/// Cameras that were disconnected and did not come back at another node.
+/// Returns a blocker if any disconnected cameras failed to reconnect to another node.
 fn lost(drain: &Drain) -> Option<Blocker> {
     let lost = drain.cameras.values().filter(|camera| camera.end == CameraEnd::NotSeenElsewhere).count();
     (lost > 0).then_some(Blocker::CamerasDoNotReturn { lost })
 }
 
-/// Cameras that deliver here and at no other node.
+/// Returns a blocker for each camera that is available on this node only.
 fn without_next_owner(drain: &Drain, side: &IngestionSide) -> Vec<Blocker> {
     let has_owner = |stream| drain.cameras.get(stream).is_some_and(|camera| camera.live.owner_seen.is_some());
     let without_next_owner = side.cameras.iter().filter(|camera| camera.available && !has_owner(&camera.stream));
     without_next_owner.map(|camera| Blocker::NoNextOwner { stream: camera.stream.clone() }).collect()
 }
 
-/// Within the deadline.
+/// Performs one step of the graceful handover, which runs until the deadline.
 pub(crate) fn lead_over(
     drain: &mut Drain,
     seen: &Observation,
@@ -121,7 +130,7 @@ pub(crate) fn lead_over(
     blockers
 }
 
-/// Orders of one look, and what the nodes that take over can carry beside what is under way.
+/// Collects the move commands for one poll and tracks how much bandwidth the destination nodes have left.
 struct Orders {
     to_owners: SpareBandwidth,
     back: SpareBandwidth,
@@ -150,17 +159,18 @@ impl Orders {
         let Some(progress) = drain.cameras.get_mut(stream).filter(|camera| !camera.is_cut_first()) else { return };
         let silent_since = (!camera.available).then(|| progress.live.silent_since.unwrap_or(seen.now));
         progress.live.silent_since = silent_since;
-        // Taken back where its owner went before MediaMTX has let go: nobody else delivers it.
+        // Undo the release if the next owner disappeared before MediaMTX dropped the path, because no other node has
+        // the stream.
         progress.released &= progress.live.owner_seen.is_some();
-        // Nobody reads it here, or nobody can while another has it.
+        // Release the camera if it has no readers here, or if it is unavailable here while another node has it.
         if progress.released || (progress.live.owner_seen.is_some() && !camera.available && !progress.live.is_held) {
             progress.released = true;
             blockers.push(Blocker::Releasing { stream: stream.clone() });
             return;
         }
         if let Some(since) = silent_since {
-            // It may be back in a moment, and then there is nobody else to have it from. One that stays away is no
-            // reason to wait, and none to let go of it.
+            // Wait briefly, because the camera may recover and no other node has it. A camera that stays down neither
+            // blocks the drain nor is released.
             if seen.now.since(since) < UNREACHABLE_AFTER {
                 blockers.push(Blocker::CameraSilent { stream: stream.clone() });
             }
@@ -198,7 +208,7 @@ impl Orders {
         blockers.push(Blocker::Releasing { stream: stream.clone() });
     }
 
-    /// Sends a leg to the next owner, when there is room; says what it waits for.
+    /// Tells a leg to move to the next owner if bandwidth allows, and returns what the leg is waiting for.
     fn bridge(&mut self, drain: &mut Drain, leg: &ObservedLeg, owner: &Owner) -> Blocker {
         let (worker, stream) = (leg.worker.clone(), leg.stream.clone());
         let Some(progress) = drain.legs.get_mut(&leg.leg) else { return Blocker::InNextBatch { worker, stream } };
@@ -210,7 +220,7 @@ impl Orders {
                 return Blocker::InNextBatch { worker, stream };
             }
             (progress.asked, progress.asked_once) = (true, true);
-            // Who reads here moves there for good; who reads elsewhere only bridges.
+            // A leg on this node moves permanently. A leg on a distribution node only bridges the change.
             let reason = if leg.at.is_some() { MoveReason::OwnerChanges } else { MoveReason::NodeLeaves };
             let candidate = Candidate { node: owner.node.clone(), rtsp: owner.rtsp.clone(), warm: true };
             drain.order_of_nodes.insert(stream.clone(), vec![owner.node.clone()]);
@@ -220,7 +230,8 @@ impl Orders {
         Blocker::Bridging { worker, stream, owner: owner.node.clone() }
     }
 
-    /// Sends a worker that bridged back to a distribution node, once none of these has the stream from here.
+    /// Tells a bridging worker to return to a distribution node, once no distribution node pulls the stream from this
+    /// node.
     fn way_back(&mut self, drain: &mut Drain, side: &IngestionSide, leg: &ObservedLeg) -> Blocker {
         let (worker, stream) = (leg.worker.clone(), leg.stream.clone());
         let still_pulled = side.cameras.iter().any(|camera| camera.stream == stream && !camera.pulls.is_empty());
@@ -238,7 +249,7 @@ impl Orders {
         }
         if !progress.asked {
             let mut nodes: Vec<&Successor> = rank(&stream, &side.distribution);
-            // Where the load balancer sends the stream's readers.
+            // Prefer the worker's original node, which is where the load balancer sends this stream's readers.
             nodes.sort_by_key(|node| Some(&node.node) != home.as_ref());
             if still_pulled || still_read || nodes.is_empty() || !self.back.carries(leg) {
                 return Blocker::Bridged { worker, stream };
@@ -258,7 +269,7 @@ fn notice(leg: &ObservedLeg, candidates: Vec<Candidate>, reason: MoveReason) -> 
     LegNotice { leg: leg.leg.clone(), worker, stream, candidates, reason }
 }
 
-/// Cameras that publish here: one, and more at a time as they come back elsewhere.
+/// Disconnects publishing cameras: one at first, then more concurrently as they reconnect to other nodes.
 fn send_away(
     drain: &mut Drain,
     seen: &Observation,
@@ -282,7 +293,8 @@ fn send_away(
                 camera.end = CameraEnd::NotSeenElsewhere;
                 missing += 1;
             }
-            // It came back here, or has not gone yet. The others do not wait for one that does so for long.
+            // The camera is still reconnecting, has come back to this node or has not left yet. After the timeout it no
+            // longer holds up the others.
             session => {
                 away += usize::from(gone_for < CAMERA_PATIENCE);
                 on_their_way += usize::from(gone_for < BACK_SOON);
@@ -299,7 +311,7 @@ fn send_away(
     disconnect_some(drain, seen.now, again.into_iter(), actions);
     if missing >= MISSING_AT_MOST.max(returned / 10) && !waiting.is_empty() {
         blockers.push(Blocker::CamerasDoNotReturn { lost: missing });
-        // They stay for now, and are to be found here.
+        // The remaining cameras stay for now, so claim their streams again.
         let staying = drain.cameras.values_mut().filter(|camera| camera.disconnected.is_none());
         staying.for_each(|camera| camera.live.withdrawn = None);
         return;
@@ -308,7 +320,8 @@ fn send_away(
     let (mut slots, next) = (at_once(returned).saturating_sub(away), at_once(returned + on_their_way));
     for (place, (stream, session)) in waiting.into_iter().enumerate() {
         let Some(camera) = drain.cameras.get_mut(&stream) else { continue };
-        // The claim goes before the camera does: else distribution nodes would be sent here once more, in vain.
+        // Withdraw the claim before disconnecting the camera, or distribution nodes would reconnect to this node and
+        // fail.
         camera.live.withdrawn = (place < next).then(|| camera.live.withdrawn.unwrap_or(seen.now));
         if slots > 0 && camera.live.withdrawn.is_some_and(|since| seen.now.since(since) >= HEARD_BY_ALL) {
             let asked = actions.len();
@@ -324,7 +337,7 @@ fn send_away(
     }
 }
 
-/// How long each camera was away that publishes at another node by now.
+/// Records the downtime of each camera that now publishes to another node.
 fn note_returns(drain: &mut Drain, seen: &Observation, side: &IngestionSide) {
     for (stream, owner) in &side.owners {
         let here = publishes_here(side, stream).is_some();
@@ -333,7 +346,8 @@ fn note_returns(drain: &mut Drain, seen: &Observation, side: &IngestionSide) {
             && camera.away_ms.is_none()
             && let (Some(gone), Some(gone_at), false) = (camera.disconnected, camera.live.disconnected_at, here)
         {
-            // By the new owner's clock, which may differ; at most what this node waited.
+            // Use the new owner's timestamp, but cap the result at the locally measured wait because the clocks may
+            // differ.
             let waited = seen.now.since(gone_at).as_millis() as u64;
             let by_owner = owner.since.0.checked_sub(gone.0).unwrap_or(waited);
             camera.away_ms = Some(by_owner.min(waited));
@@ -341,7 +355,7 @@ fn note_returns(drain: &mut Drain, seen: &Observation, side: &IngestionSide) {
     }
 }
 
-/// Workers whose camera is back, and who have not said yet what they did not get.
+/// Returns a blocker for each worker whose camera has reconnected but which has not yet reported its missed frames.
 fn counts_awaited(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
     let awaited = drain.legs.values().filter(|leg| {
         let camera = drain.cameras.get(&leg.stream).and_then(|camera| camera.live.owner_seen);
@@ -351,13 +365,13 @@ fn counts_awaited(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
     awaited.map(|leg| Blocker::CountAwaited { worker: leg.worker.clone(), stream: leg.stream.clone() }).collect()
 }
 
-/// The session of a camera that publishes here.
+/// Returns the session ID of a camera that publishes to this node.
 fn publishes_here(side: &IngestionSide, stream: &StreamName) -> Option<String> {
     let here = |camera: &&ObservedCamera| camera.source == CameraSource::Pushed && camera.stream == *stream;
     side.cameras.iter().find(here)?.session.clone()
 }
 
-/// After it.
+/// Disconnects the remaining readers and cameras after the deadline. Bridging workers are still told to return.
 pub(crate) fn cut_the_rest(
     drain: &mut Drain,
     seen: &Observation,

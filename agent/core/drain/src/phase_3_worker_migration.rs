@@ -1,9 +1,9 @@
-//! Phase 3, worker migration: workers move, make-before-break, each overlapping its old leg with the new one.
+//! Phase 3, worker migration: each worker opens a leg on another node before it closes its leg on this node.
 //!
-//! An overlap doubles a stream, so legs are ordered to move in batches that the other nodes' spare bandwidth carries.
-//! Readers that count as workers but have no leg id cannot be told: they are disconnected, paced, once all legs have
-//! moved. At the deadline the legs left are disconnected too, so that they come back through the stable URL. While load balancers
-//! still send newcomers here, nobody is cut (`newcomers`).
+//! The overlap doubles a stream's bandwidth, so legs move in batches that fit the other nodes' spare bandwidth. Readers
+//! that count as workers but have no leg ID cannot be told to move, and are disconnected at a limited rate after all
+//! legs have moved. At the deadline the remaining legs are disconnected too, so that they reconnect through the stable
+//! URL. No client is disconnected while load balancers may still route it back here (see `newcomers`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,11 +16,11 @@ use crate::drain::Drain;
 use crate::observation::{Observation, ObservedLeg, Successor};
 use crate::transition::Step;
 
-/// Legs under way at once when nobody knows what the other nodes can carry.
+/// The number of legs that move concurrently when the other nodes' spare bandwidth is unknown.
 const BATCH_WITHOUT_FIGURES: usize = 8;
-/// What a leg is taken to need when its stream's bit rate is not known: a 1080p camera.
+/// The bitrate assumed for a stream whose bitrate is unknown. It is typical of a 1080p camera.
 const USUAL_BITRATE: Bitrate = Bitrate(4_000_000);
-/// A session asked to end is asked again after this long.
+/// A disconnect is retried if the session is still open after this long.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
@@ -36,7 +36,7 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     Step::wait_unless_empty(blockers)
 }
 
-/// Readers that cannot be told are disconnected once all legs have moved.
+/// Disconnects the readers without a leg ID once all legs have moved.
 pub(crate) fn readers_go_last(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Option<Blocker> {
     if seen.legs.is_empty() {
         disconnect_readers(drain, seen, actions);
@@ -78,7 +78,7 @@ fn order_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Act
             (progress.asked, progress.asked_once) = (true, true);
         }
         blockers.push(Blocker::Moving { worker: leg.worker.clone(), stream: leg.stream.clone() });
-        // The order of nodes is kept from the notice on, but by now another may be the warm one.
+        // The ranking has been fixed since the first notice, but a different node may have opened the stream by now.
         notice.candidates.sort_by_key(|candidate| !candidate.warm);
         batch.push(notice);
     }
@@ -88,7 +88,7 @@ fn order_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Act
     blockers
 }
 
-/// How much more may move at once.
+/// The bandwidth budget for legs that move concurrently.
 pub(crate) struct SpareBandwidth {
     bandwidth: Option<u64>,
     legs: usize,
@@ -100,7 +100,8 @@ impl SpareBandwidth {
         Self { bandwidth: spare.map(|spare| (spare as f64 * drain.settings.batch) as u64), legs: 0 }
     }
 
-    /// One leg may always move: a drain must end also where everything is full.
+    /// Whether the leg fits the budget. The first leg always fits, so that a drain also finishes when all nodes are
+    /// full.
     pub(crate) fn carries(&self, leg: &ObservedLeg) -> bool {
         let needed = leg.bitrate.unwrap_or(USUAL_BITRATE).0;
         self.legs == 0 || self.bandwidth.map_or(self.legs < BATCH_WITHOUT_FIGURES, |left| left >= needed)
@@ -130,7 +131,7 @@ pub(crate) fn disconnect_readers(drain: &mut Drain, seen: &Observation, actions:
     drain.readers_disconnected += disconnect_some(drain, seen.now, sessions, actions);
 }
 
-/// Disconnects as many as the pace allows at this moment; returns how many were asked for the first time.
+/// Disconnects as many sessions as the rate limit allows now. Returns how many of them were not retries.
 pub(crate) fn disconnect_some(
     drain: &mut Drain,
     now: Mono,
@@ -142,7 +143,7 @@ pub(crate) fn disconnect_some(
     let lately = drain.live.disconnecting.values().filter(|asked| now.since(**asked) < window).count();
     let mut budget = (pace.max(1.0) as usize).saturating_sub(lately);
     let mut first_time = 0;
-    // One that does not end must not take the turn of those that nobody asked yet.
+    // Retries go last, so that a session that refuses to close cannot starve the others.
     let (again, never): (Vec<String>, Vec<String>) =
         sessions.partition(|session| drain.live.disconnecting.contains_key(session));
     for session in never.into_iter().chain(again) {
@@ -161,12 +162,12 @@ pub(crate) fn disconnect_some(
     first_time
 }
 
-/// A pace of less than one in a second is one in a longer window.
+/// The window of the rate limit: one second, or longer for rates below one disconnect per second.
 fn pace_window(pace: f64) -> Duration {
     Duration::from_secs_f64((1.0 / pace).max(1.0))
 }
 
-/// Sessions that are gone, once they do not count for the pace any more.
+/// Forgets closed sessions once they no longer count against the rate limit.
 pub(crate) fn forget_disconnected(drain: &mut Drain, seen: &Observation) {
     let window = pace_window(drain.settings.pace());
     let listed: BTreeSet<&String> = seen.sessions().collect();

@@ -1,5 +1,5 @@
-//! Phase 4, viewer draining: viewers leave by themselves over a window; in its last part those left are disconnected,
-//! a few at a time, at a pace that the other nodes can take, never all at once.
+//! Phase 4, viewer draining: viewers get a time window in which to leave. In the last part of the window, the remaining
+//! viewers are disconnected at a limited rate so that the other nodes can absorb them.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::observation::Observation;
 use crate::phase_3_worker_migration::disconnect_some;
 use crate::transition::Step;
 
-/// Pages with `players/mtxfleet.js` have left by then: they hear of it within 2.5 s, go within 10 s more, and play elsewhere from the
-/// second keyframe on.
+/// Pages that use `players/mtxfleet.js` leave within this time. They learn of the drain within 2.5 s, switch within
+/// another 10 s, and play from the new node at its second keyframe.
 const LEAVE_BY_THEMSELVES: Duration = Duration::from_secs(20);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
@@ -25,13 +25,15 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     let earliest = LEAVE_BY_THEMSELVES.max(drain.spared()).min(latest);
     drain.hurry_disconnects(seen.now + earliest.saturating_sub(spent), left);
     let pace = drain.settings.pace();
-    // Many viewers need more time at that pace than the cut has: it begins earlier for them, and ends later if need be.
+    // With many viewers, the rate limit needs more time than `viewer_cut`. Disconnects then start earlier and may also
+    // end later.
     let cut_at = window.saturating_sub(Duration::from_secs_f64(left as f64 / pace)).clamp(earliest, latest);
     if spent < cut_at {
         let cut_in_ms = (cut_at - spent).as_millis() as u64;
         return Step::Wait(vec![Blocker::ViewersLeaving { left, cut_in_ms }]);
     }
-    // Evenly over what is left of the window: those stay for now who can still go in it one by one.
+    // Spread the disconnects evenly over the rest of the window. Viewers that can still be disconnected in time stay
+    // for now.
     let total = left + drain.viewers_disconnected as usize;
     let evenly = pace.min(total as f64 / drain.settings.viewer_cut.as_secs_f64());
     let due = left.saturating_sub((evenly * window.saturating_sub(spent).as_secs_f64()) as usize);

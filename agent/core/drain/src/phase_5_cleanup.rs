@@ -1,10 +1,11 @@
-//! Phase 5, cleanup: verify that nobody is left, then the record of the drain, and the node is out of service.
+//! Phase 5, cleanup: verifies that no sessions remain, after which the drain produces its record and the node is out of
+//! service.
 //!
-//! On an ingestion node it also waits, for a bounded grace, for workers that may still need its recordings; and, without one,
-//! until those that are to be kept are in the archive.
+//! An ingestion node also waits for a limited time for workers that may need its recordings. It waits without a
+//! deadline for recordings to be archived.
 //!
-//! Who slipped in after all (an old address kept by a client) is disconnected. A worker that was cut off while it moved is waited for
-//! until it has said what that cost.
+//! Clients that connected anyway, for example through a cached address, are disconnected. The phase also waits briefly
+//! for loss reports from workers that were disconnected while moving.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use crate::observation::Observation;
 use crate::phase_3_worker_migration::disconnect_some;
 use crate::transition::Step;
 
-/// Such a worker says it with the first frame of its new leg, or a second after that one was opened.
+/// How long to wait for a loss report from a worker that was disconnected while moving. The worker reports on the first
+/// frame of its new leg, or one second after opening that leg.
 const COUNT_PATIENCE: Duration = Duration::from_secs(3);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
@@ -35,15 +37,16 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     Step::wait_unless_empty(blockers)
 }
 
-/// The last pictures are written when the phase begins: an earlier look says nothing of them.
+/// Returns a blocker until all recordings are archived. The last frames are written when this phase begins, so an
+/// earlier archive check does not count.
 fn unarchived(drain: &Drain, seen: &Observation) -> Option<Blocker> {
     let archived = seen.archived.as_ref()?;
     let is_all = archived.left == 0 && archived.looked >= drain.live.phase_entered;
     (!is_all).then(|| Blocker::NotArchived { recordings: archived.left, why: archived.why.clone() })
 }
 
-/// A worker that was cut off, or is away, may fetch from here what it missed, and one that fetches is not interrupted, for
-/// a while.
+/// Returns a blocker during the grace period in which workers that lost their connection can fetch missed frames from
+/// this node's recordings.
 fn wanted_recordings(drain: &Drain, seen: &Observation) -> Option<Blocker> {
     let side = seen.ingestion.as_ref()?;
     let workers = side.recording_readers.max(drain.cut_workers());
@@ -52,7 +55,8 @@ fn wanted_recordings(drain: &Drain, seen: &Observation) -> Option<Blocker> {
     wanted.then_some(Blocker::Recordings { workers, left_ms: left.as_millis() as u64 })
 }
 
-/// Of workers that can tell it: one that never answered says nothing now either.
+/// Returns a blocker for each pending loss report. A worker that never acknowledged the drain is not expected to send
+/// one.
 fn counts_awaited(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
     if drain.spent_in_phase(seen.now) >= COUNT_PATIENCE.min(drain.settings.cleanup_deadline) {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Which node takes over a stream, and from it, a leg.
+//! Ranks the nodes that can take over a stream and its legs.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,9 @@ use mtxfleet_wire::{NodeId, StreamName, rendezvous_score};
 
 use crate::observation::Successor;
 
-/// Nodes for a stream, best first: those that have it open, then by rendezvous hashing on the stream weighted by spare
-/// bandwidth. All legs of one stream get the same order, so that it is pulled from its owner once and not by every
-/// node; different streams spread over the nodes.
+/// Ranks the candidates for a stream, best first. Nodes that have the stream open come first, and ties are broken by
+/// rendezvous hashing weighted by spare bandwidth. All legs of a stream get the same ranking, so only one node pulls it
+/// from its owner, while different streams spread across the nodes.
 pub fn rank<'a>(stream: &StreamName, candidates: &'a [Successor]) -> Vec<&'a Successor> {
     let score = |c: &Successor| rendezvous_score(stream.as_str(), c.node.as_str(), weight(c));
     let mut ranked: Vec<&Successor> = candidates.iter().collect();
@@ -19,14 +19,14 @@ pub fn rank<'a>(stream: &StreamName, candidates: &'a [Successor]) -> Vec<&'a Suc
     ranked
 }
 
-/// Spare Mbit/s, at least 1: a node that did not say what it carries counts as average, never as idle.
+/// The node's spare bandwidth in Mbit/s, at least 1. A node that reports no value counts as average rather than idle.
 fn weight(candidate: &Successor) -> f64 {
     const UNKNOWN: f64 = 100.0;
     candidate.spare.map_or(UNKNOWN, |spare| spare.0 as f64 / 1e6).max(1.0)
 }
 
-/// The order a stream was given first is kept while its nodes last: a warm stream must not be asked of another node at
-/// the next look because a load figure moved. Nodes that went are dropped, new ones come last.
+/// Ranks the candidates while preserving the stream's earlier ranking, so that a change in load does not redirect a
+/// stream that a node has already opened. Nodes that have left are removed, and new nodes are appended.
 pub(crate) fn keep_order<'a>(
     kept: &mut BTreeMap<StreamName, Vec<NodeId>>,
     stream: &StreamName,

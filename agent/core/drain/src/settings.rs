@@ -1,11 +1,11 @@
-//! What an operator can set of a drain.
+//! The operator-configurable settings of a drain.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Deadlines and paces. A drain keeps those it began with, also over a restart of the agent; what an older
-/// release did not save has its default.
+/// The deadlines and rate limits of a drain. A drain keeps the settings it started with, even across an agent restart.
+/// Fields that an older release did not save get their defaults.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DrainSettings {
@@ -13,31 +13,32 @@ pub struct DrainSettings {
     pub notice: Duration,
     /// Phase 2 waits this long for the load balancers.
     pub balancer_deadline: Duration,
-    /// No new session for this long, once the balancers know: then none will come.
+    /// Phase 2 treats the balancers as done once no new session has started for this long.
     pub quiet: Duration,
-    /// Balancers that must poll, by the text they send; with none named, those that polled before the drain.
+    /// The balancers that must poll, identified by the text they send. If empty, the drain waits for the balancers that
+    /// polled before it began.
     pub expected_pollers: Vec<String>,
-    /// Phase 3: legs still here after this are disconnected.
+    /// Phase 3 disconnects the legs that remain after this long.
     pub worker_deadline: Duration,
-    /// A leg is asked to move once a node has its stream warm, or after this long.
+    /// A leg is told to move as soon as another node has opened its stream, or after this timeout.
     pub warm_patience: Duration,
-    /// Share of the other nodes' spare bandwidth that moving legs may take at once, 0.0 to 1.0.
+    /// The share of the other nodes' spare bandwidth that moving legs may use concurrently, from 0.0 to 1.0.
     pub batch: f64,
-    /// Phase 4: how long viewers may take to leave by themselves, the cut included.
+    /// The time that viewers get to leave in phase 4, including `viewer_cut`.
     pub viewer_window: Duration,
-    /// The last part of that window, in which those left are disconnected, evenly.
+    /// The last part of `viewer_window`, over which the remaining viewers are disconnected evenly.
     pub viewer_cut: Duration,
-    /// Readers are disconnected at this pace at most.
+    /// The maximum rate at which readers are disconnected.
     pub disconnects_per_second: f64,
-    /// Phase 5 waits this long for the last connection to go.
+    /// Phase 5 waits this long for the last connection to close.
     pub cleanup_deadline: Duration,
-    /// Phase 3 of an ingestion node, in place of `worker_deadline`: when no camera has moved for so long, those still here are
-    /// let go.
+    /// Replaces `worker_deadline` on an ingestion node. When no camera has moved for this long, the remaining cameras
+    /// are dropped.
     pub camera_deadline: Duration,
     /// Phase 5 of an ingestion node waits this long for workers that may still need its recordings.
     pub recording_grace: Duration,
-    /// A pulled camera's next owner has delivered for so long when it goes from here: until a keyframe comes there, it is recorded
-    /// only here.
+    /// How long the next owner must have had a pulled camera before this node releases it. Until the next owner
+    /// receives a keyframe, only this node records the camera.
     pub let_go_after: Duration,
 }
 
@@ -63,12 +64,12 @@ impl Default for DrainSettings {
 }
 
 impl DrainSettings {
-    /// `disconnects_per_second`, never zero.
+    /// Returns `disconnects_per_second`, with a minimum of 0.1.
     pub const fn pace(&self) -> f64 {
         self.disconnects_per_second.max(0.1)
     }
 
-    /// The longest a drain can take.
+    /// The sum of all phase deadlines, without the grace periods for disconnects.
     pub fn total(&self, of_ingestion: bool) -> Duration {
         let (third, grace) = match of_ingestion {
             true => (self.camera_deadline, self.recording_grace),

@@ -1,4 +1,4 @@
-//! The machine against a small world of workers, viewers and load balancers.
+//! Tests the drain state machine against simulated workers, viewers, cameras and load balancers.
 
 mod camera_moves;
 mod cameras;

@@ -1,4 +1,4 @@
-//! From phase to phase: the one table of what may follow what, and the loop that goes through it.
+//! Defines the order and deadlines of the phases, and the loop that advances a drain through them.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use crate::{
     phase_4_viewer_draining, phase_5_cleanup,
 };
 
-/// What a phase answers.
+/// The result of one step of a phase.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     Done,
-    /// Not yet, and why: at least one reason.
+    /// The phase has not finished, for the listed reasons.
     Wait(Vec<Blocker>),
-    /// The node stays in service, and why.
+    /// The drain aborts for the listed reasons, and the node stays in service.
     GiveUp(Vec<Blocker>),
 }
 
@@ -29,7 +29,7 @@ impl Step {
     }
 }
 
-/// What follows a phase; `None` after the last. A drain only ever goes forward.
+/// Returns the next phase, or `None` after the last. A drain never returns to an earlier phase.
 pub(crate) const fn after(phase: Phase) -> Option<Phase> {
     match phase {
         Phase::PreNotification => Some(Phase::LoadBalancer),
@@ -40,12 +40,13 @@ pub(crate) const fn after(phase: Phase) -> Option<Phase> {
     }
 }
 
-/// A cancelled drain puts the node back. In cleanup nobody is left to keep, and the record may be out.
+/// Cleanup cannot be cancelled, because no clients are left to keep and the record may already have been published.
 pub(crate) const fn can_be_cancelled(phase: Phase) -> bool {
     !matches!(phase, Phase::Cleanup)
 }
 
-/// How long the phase may take; in the third, from the last camera that moved, and from when people may be cut.
+/// The maximum duration of a phase. In phase 3 it counts from the last camera move or from when disconnects are
+/// allowed, whichever is later.
 pub(crate) fn deadline(drain: &Drain, phase: Phase) -> Duration {
     let settings = &drain.settings;
     match phase {
@@ -61,7 +62,7 @@ pub(crate) fn deadline(drain: &Drain, phase: Phase) -> Duration {
     }
 }
 
-/// Goes on as far as it can now: several phases at once where none has anything to wait for.
+/// Advances the drain as far as possible. One call can pass through several phases if they have nothing to wait for.
 pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) {
     loop {
         let step = match drain.phase {
@@ -90,10 +91,10 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
                 let why = blockers.first().map(ToString::to_string).unwrap_or_default();
                 drain.live.blockers = blockers;
                 actions.extend(drain.cancel(seen.now, seen.wall).unwrap_or_default());
-                actions.push(Action::Decline(format!("its cameras have nowhere to go: {why}")));
+                actions.push(Action::Decline(format!("no other node can take its cameras: {why}")));
                 return;
             }
-            // At its deadline a phase ends all the same, and the record says what it still waited for.
+            // The phase ends at its deadline anyway, and the record lists what it was still waiting for.
             Step::Wait(blockers) => note(drain, spent, true, blockers.iter().map(ToString::to_string).collect()),
             Step::Done => note(drain, spent, false, Vec::new()),
         }

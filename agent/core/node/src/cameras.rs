@@ -1,16 +1,17 @@
-//! Cameras that the fleet connects to: which of them this node pulls, and when it lets go of one.
+//! Decides which cameras from the inventory this node pulls, and when it releases one.
 //!
 //! ```text
-//!  inventory (edge) --names--+--> placement (crate leader) --> mine: pull
-//!  takers: nodes in service -+                            \--> another's: pull on until that node delivers
+//!  inventory (file) --names--+--> placement (crate leader) --> this node: pull
+//!  eligible nodes -----------+                            \--> another node: keep pulling until that node delivers
 //! ```
-//! Every agent computes the same placement from the same inventory and the same nodes, and carries out its own part. A
-//! camera moves **make before break**: its next owner pulls it beside the old one, which goes on until gossip shows the
-//! next one delivering; from then on it claims the camera no longer, leads its workers over ([`camera_move`]), and lets go.
+//! Every agent computes the same placement from the same inventory and nodes, and applies its own share. A camera moves
+//! **make before break**. The next owner starts pulling while the old owner continues. Once gossip shows the next owner
+//! delivering, the old owner withdraws its claim, migrates its workers ([`camera_move`]) and releases the camera.
 //!
-//! Where two nodes do not agree (inventories that differ, gossip that is late), a camera may be pulled twice for a while,
-//! never not at all: nobody lets go before another delivers. Which of the two is read is decided by their claims alike
-//! everywhere, so nobody fights. A camera whose node does not know of it is taken in by one that does (`cameras/orphans.rs`).
+//! If two nodes disagree, because their inventories differ or gossip is late, a camera may be pulled twice for a while.
+//! It is never left without an owner, because no node releases a camera before another delivers it. All nodes use the
+//! claims to choose the same one of the two owners. If a camera is placed on a node that does not know it, another node
+//! adopts it (`cameras/orphans.rs`).
 
 mod asking;
 mod camera_move;
@@ -45,37 +46,40 @@ use crashed::Crashed;
 use logins::Logins;
 use recordings::RecordingUse;
 
-/// A camera that delivers nothing for so long is said to be unreachable: two attempts of MediaMTX, 5 s apart.
+/// A camera that delivers nothing for this long is reported as unreachable. This covers two connection attempts by
+/// MediaMTX, 5 s apart.
 pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(12);
 
-/// The same where it is connected: some cameras send three pictures a minute.
+/// A connected camera that sends no data for this long is reported as unreachable. Some cameras send only three frames
+/// per minute.
 const SENDS_NOTHING_AFTER: Duration = Duration::from_secs(30);
 
-/// MediaMTX is compared again so often at most while it lacks a path: a look at it may be older than the last order.
+/// The minimum interval between path comparisons while MediaMTX lacks a path. The latest sample may predate the command
+/// that added the path.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
-/// Streams that one event names; more of them make more events.
+/// The maximum number of streams in one event. Longer lists are split across several events.
 const NAMED_IN_AN_EVENT: usize = 200;
 
-/// `[cameras]` of the configuration, as far as it is decided here.
+/// The `[cameras]` configuration keys that this module uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CameraSettings {
-    /// A node that comes takes cameras once it has been in service for so long; 5 s.
+    /// How long a new node must be in service before it takes cameras. The default is 5 s.
     pub settle: Duration,
-    /// The next owner has delivered for so long when the old one lets go; 3 s.
+    /// How long the next owner must deliver a camera before the old owner releases it. The default is 3 s.
     pub let_go_after: Duration,
 }
 
-/// What the inventory's edge says.
+/// The result of loading the camera inventory.
 #[derive(Debug, Clone, PartialEq)]
 pub enum InventoryNews {
     Taken(Arc<Inventory>),
-    /// It is there, and wrong: how many errors, and the first.
+    /// The inventory is invalid. Holds the number of errors and the first error.
     Refused {
         problems: u32,
         first: String,
     },
-    /// It is not there, or cannot be asked for.
+    /// The inventory is missing or cannot be fetched.
     Unavailable(String),
 }
 
@@ -83,43 +87,43 @@ pub enum InventoryNews {
 pub struct Cameras {
     inventory: Option<Arc<Inventory>>,
     problem: Option<String>,
-    /// Paths in MediaMTX, as last compared; `None` before the first time.
+    /// MediaMTX's paths at the last comparison. `None` before the first comparison.
     paths: Option<Arc<PullsReport>>,
     takers: Takers,
-    /// Of the inventory that `placed` was made of.
+    /// The placer for the inventory that `placed` was computed from.
     placer: Placer,
     placed: BTreeMap<StreamName, NodeId>,
-    /// Of which inventory and which nodes `placed` was made.
+    /// The inventory hash and the nodes that `placed` was computed from.
     placed_of: Option<(String, BTreeSet<NodeId>)>,
-    /// Cameras of ours that another node is to have, and since when it delivers them.
+    /// Cameras pulled here that are placed on another node, with the time at which that node began to deliver each.
     elsewhere: BTreeMap<StreamName, Mono>,
-    /// Cameras that are placed at a node that does not know of them, and that nobody delivers; since when.
+    /// Cameras that no node delivers because their assigned node does not know them, with the time at which that began.
     orphans: BTreeMap<StreamName, Mono>,
     crashed: Crashed,
     orders: Option<PullOrders>,
-    /// Cameras pulled here that deliver nothing, and since when.
+    /// Cameras pulled here that deliver nothing, with the time at which each stopped.
     silent: BTreeMap<StreamName, Mono>,
-    /// Those that do so for long, with the reason as it was said last.
+    /// Cameras that are reported as unreachable, with the last reported reason.
     unreachable: BTreeMap<StreamName, Option<CameraFault>>,
     asking: Asking,
     logins: Logins,
     checked: Option<Mono>,
-    /// Cameras that change hands while this node stays in service.
+    /// The handover in progress, if cameras are moving to other nodes while this node stays in service.
     pub camera_move: Option<CameraMove>,
     pub recordings: RecordingUse,
-    /// Something was seen since they were tended last.
+    /// Whether any input has changed since the last call to `reconcile`.
     has_news: bool,
 }
 
 impl Cameras {
-    /// Whether another node than `me` is to have it, and delivers it: then it is not claimed here, also where it is back with an
-    /// old file of MediaMTX.
+    /// Whether the camera is placed on a node other than `me` and that node delivers it. This node then does not claim
+    /// the camera, even if an old MediaMTX configuration file has brought the path back.
     pub(super) fn is_withdrawn(&self, stream: &StreamName, me: &NodeId, fleet: &Fleet) -> bool {
         let target = self.placed.get(stream).filter(|target| *target != me);
         target.and_then(|target| fleet.get(target)).is_some_and(|member| member.is_alive() && delivers(member, stream))
     }
 
-    /// Cameras pulled here that another node is to have and delivers.
+    /// Returns the cameras pulled here that their next owner already delivers.
     pub(super) fn delivered_elsewhere(&self) -> impl Iterator<Item = &StreamName> {
         let is_here = |stream: &&StreamName| self.paths.as_ref().is_some_and(|paths| paths.ours.contains(*stream));
         self.elsewhere.keys().filter(is_here)
@@ -129,19 +133,20 @@ impl Cameras {
         self.placed.get(stream) == Some(node)
     }
 
-    /// Cameras that `node`, this one, is to have, and that do not answer: they will be back, and want their place then.
+    /// Counts the unreachable cameras that are placed on `node`. They count as load, because they need capacity when
+    /// they return.
     pub(super) fn awaited(&self, node: &NodeId) -> u32 {
         self.unreachable.keys().filter(|stream| self.is_placed_at(stream, node)).count() as u32
     }
 
-    /// Whether this camera's path is ours to add and delete.
+    /// Whether the agent manages this camera's path in MediaMTX, as opposed to the operator.
     pub(super) fn manages(&self, stream: &StreamName) -> bool {
         let ordered = |orders: &PullOrders| orders.tried().any(|tried| tried == stream);
         self.paths.as_ref().is_some_and(|paths| paths.ours.contains(stream))
             || self.orders.as_ref().is_some_and(ordered)
     }
 
-    /// For gossip.
+    /// Builds the camera report for gossip.
     pub fn report(&self) -> CamerasReport {
         let none = PullsReport::default();
         let paths = self.paths.as_deref().unwrap_or(&none);
@@ -164,17 +169,17 @@ impl Cameras {
         }
     }
 
-    /// The server, the others or the time are not as they were.
+    /// Records that MediaMTX, the peers or the time have changed, so that `reconcile` must run again.
     pub(super) const fn look_again(&mut self) {
         self.has_news = true;
     }
 
-    /// False then, until there is news.
+    /// Returns whether `reconcile` must run, and clears the flag.
     pub(super) const fn is_due(&mut self) -> bool {
         std::mem::replace(&mut self.has_news, false)
     }
 
-    /// Whether one may be back at any moment.
+    /// Whether a camera that has just disconnected may return at any moment.
     pub(super) fn awaits(&self, now: Mono) -> bool {
         self.asking.awaits(now)
     }
@@ -184,7 +189,7 @@ impl Cameras {
         match news {
             InventoryNews::Taken(inventory) => {
                 let problems = &inventory.problems;
-                let left_out = || format!("{} error(s), the first: {}", problems.errors().len(), problems.first());
+                let left_out = || format!("{} error(s), starting with: {}", problems.errors().len(), problems.first());
                 self.problem = (!problems.is_empty()).then(left_out);
                 if self.inventory.as_ref().is_none_or(|known| known.hash != inventory.hash) {
                     let (hash, cameras) = (inventory.hash.clone(), inventory.cameras.len() as u32);
@@ -194,11 +199,11 @@ impl Cameras {
                 self.inventory = Some(inventory);
             }
             InventoryNews::Refused { problems, first } => {
-                self.problem = Some(format!("it is not in force: {problems} error(s), the first: {first}"));
+                self.problem = Some(format!("the inventory was not applied because of {problems} error(s), starting with: {first}"));
                 out.announce(EventKind::InventoryRefused { problems, first });
             }
             InventoryNews::Unavailable(why) => {
-                if is_news(&mut self.problem, &format!("it is not in force: {why}")) {
+                if is_news(&mut self.problem, &format!("the inventory was not applied: {why}")) {
                     out.announce(EventKind::InventoryRefused { problems: 0, first: why });
                 }
             }
@@ -210,7 +215,7 @@ impl Cameras {
         self.paths = Some(Arc::new(paths));
     }
 
-    /// Decides what is pulled here, and says what became of it.
+    /// Decides which cameras this node pulls, updates MediaMTX and announces the changes.
     pub(super) fn tend(&mut self, view: View<'_>, drain: &OwnDrain, out: &mut Outbox) {
         let Some(settings) = view.settings.cameras else { return };
         self.place(view, settings);
@@ -246,8 +251,8 @@ impl Cameras {
         }
     }
 
-    /// Notes which of our cameras are delivered by the node that is to have them. One that was let go of stays noted for
-    /// as long as it is in the last look at MediaMTX, which may be older than that: it is not claimed once more.
+    /// Records which local cameras their next owner already delivers. A released camera stays in the list while the
+    /// latest MediaMTX sample still shows it. That sample may predate the release and must not cause a new claim.
     fn look_elsewhere(&mut self, view: View<'_>, paths: &PullsReport) {
         let before = std::mem::take(&mut self.elsewhere);
         let released = before.keys().filter(|stream| !paths.ours.contains(*stream) && view.server.has_path(stream));
@@ -278,7 +283,7 @@ impl Cameras {
             _ => !self.may_release(view, settings, drain, stream, single_connection),
         };
         let is_pulled = |camera: &&Arc<Camera>| is_here(&camera.name, camera.single_connection);
-        // It may have a good entry on another node, which then takes it over like any other.
+        // Another node may have a valid entry for this camera, and then takes it over in the usual way.
         let is_kept = |stream: &&StreamName| inventory.is_unread(stream) && is_here(stream, false);
         let pulled = inventory.cameras.values().filter(is_pulled).map(|listed| self.logins.in_force(listed));
         let (asked, pull): (Vec<_>, Vec<_>) = pulled.cloned().partition(|camera| self.asking.holds(&camera.name));
@@ -289,7 +294,7 @@ impl Cameras {
         }
     }
 
-    /// Whether a camera of ours that another node is to have may go from here now.
+    /// Whether this node may now release a camera that is placed on another node.
     fn may_release(
         &self,
         view: View<'_>,
@@ -298,44 +303,45 @@ impl Cameras {
         stream: &StreamName,
         single_connection: bool,
     ) -> bool {
-        // There is no inventory, or nobody takes cameras: nobody is to have it.
+        // The camera has no next owner, because there is no inventory or no eligible node.
         let Some(target) = self.placed.get(stream) else { return false };
-        // MediaMTX here would try its login for ever.
+        // If the camera rejects the next owner's credentials and delivers nothing here, release it. Otherwise the local
+        // MediaMTX would retry its credentials forever.
         let refuses = |member: &Member| {
             let why = member.peer.cameras.as_ref().and_then(|cameras| cameras.why.get(stream));
             let is_refused = why.is_some_and(|why| why.is_about_login()) && self.has_our_inventory(member);
             is_refused && self.unreachable.contains_key(stream)
         };
-        // Its readers are told first.
+        // During a drain, the camera's readers must be notified first.
         let may_go = drain.drain.as_ref().is_none_or(|drain| drain.phase() >= Phase::WorkerMigration);
         let goes_first =
             |member: &Member| may_go && (single_connection || refuses(member)) && self.would_pull(member, stream);
-        // While its next owner is new, readers are on their way there.
+        // Readers need some time to reach a next owner that has only just started to deliver.
         let has_delivered = |since: &Mono| view.now.mono.since(*since) >= settings.let_go_after;
         view.fleet.get(target).is_some_and(goes_first)
             || self.elsewhere.get(stream).is_some_and(has_delivered) && self.are_readers_gone(view, drain, stream)
     }
 
-    /// Whether nobody who can be told reads it here any more.
+    /// Whether all readers that can be migrated have stopped reading this stream here.
     fn are_readers_gone(&self, view: View<'_>, drain: &OwnDrain, stream: &StreamName) -> bool {
         match (&drain.drain, &self.camera_move) {
             (Some(drain), _) => drain.is_released(stream),
             (None, Some(under_way)) if under_way.moving().any(|moving| moving == stream) => {
                 under_way.is_released(stream)
             }
-            // Nobody reads what is not there.
+            // A path that does not exist has no readers.
             (None, _) => view.server.looked.is_some() && !view.server.has_path(stream),
         }
     }
 
-    /// Whether a live node that is to have a camera of ours connects to it, as far as can be told: by an inventory like ours,
-    /// or since it says that it tries in vain.
+    /// Whether `member` is alive and will try to pull this camera. That is assumed if it has the same inventory as this
+    /// node, or reports the camera as unreachable.
     fn would_pull(&self, member: &Member, stream: &StreamName) -> bool {
         let tries = |report: &CamerasReport| report.unreachable.first.contains(stream);
         member.is_alive() && (self.has_our_inventory(member) || member.peer.cameras.as_ref().is_some_and(tries))
     }
 
-    /// What is pulled here and was not before, by who had it.
+    /// Announces the cameras that this node has started to pull, grouped by their previous owner.
     fn say_taken(&self, view: View<'_>, orders: &PullOrders, paths: &PullsReport, out: &mut Outbox) {
         let before: BTreeSet<StreamName> = match &self.orders {
             Some(orders) => orders.tried().chain(&orders.keep).cloned().collect(),
@@ -354,10 +360,10 @@ impl Cameras {
         }
     }
 
-    /// After a restart MediaMTX has none of our paths; a camera that is away is named.
+    /// Detects paths that MediaMTX lost in a restart, and announces cameras that become unreachable or reachable.
     fn watch_pulls(&mut self, view: View<'_>, paths: &PullsReport, out: &mut Outbox) {
         let (Some(orders), Some(_)) = (&self.orders, view.server.looked) else { return };
-        // MediaMTX calls a path available as soon as the camera has described it.
+        // MediaMTX marks a path as available once the camera answers DESCRIBE, so also check for received bytes.
         let is_available = |stream: &StreamName| {
             view.server.path(stream.as_str()).is_some_and(|path| path.available && path.inbound_bytes > 0)
         };
@@ -368,7 +374,7 @@ impl Cameras {
             out.push(Effect::CheckPulls);
         }
         let away = |stream: &&StreamName| !is_available(stream);
-        // Its path may be on its way back from the agent, which has asked it.
+        // The path may be missing only because the agent has just probed the camera and is adding it back.
         let is_known = |stream: &&StreamName| paths.ours.contains(*stream) || self.silent.contains_key(*stream);
         let pulled = orders.pull.iter().map(|camera| &camera.name).filter(away).filter(is_known);
         self.silent = since_when(&self.silent, view.now.mono, pulled.chain(orders.asked.iter().filter(away)).cloned());
@@ -399,7 +405,7 @@ impl Cameras {
     }
 }
 
-/// Of all ingestion nodes that may be back in a moment.
+/// Rates every ingestion node that is not dead on whether it can take cameras.
 fn fitness(view: View<'_>) -> BTreeMap<NodeId, Fitness> {
     let there = |member: &&Member| member.is_of(Role::Ingestion) && member.liveness != Liveness::Dead;
     let fitness = |member: &Member| {
@@ -408,7 +414,7 @@ fn fitness(view: View<'_>) -> BTreeMap<NodeId, Fitness> {
             _ if !member.is_alive() => Fitness::InDoubt,
             None => Fitness::InDoubt,
             Some(load) if load.state != NodeState::Active => Fitness::Out,
-            // Its agent has just been started again, and MediaMTX beside it pulls on.
+            // The node's agent has just restarted, and its MediaMTX is still pulling.
             Some(_) if !has_inventory => Fitness::InDoubt,
             Some(load) if load.is_well() => Fitness::Fit,
             Some(_) => Fitness::InDoubt,

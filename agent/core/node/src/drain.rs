@@ -1,9 +1,10 @@
-//! This node's own way out of service and back.
+//! Takes this node out of service and returns it to service. Requests from all sources go through one handler and
+//! through admission. The `drain` crate then runs the five phases.
 //!
 //! ```text
 //!  operator --+
 //!  plan ------+
-//!  machine ---+--> Wish --> answer: one rule --> admission --> the five phases (crate `drain`) --> record
+//!  machine ---+--> DrainRequest --> admission --> the five phases (crate `drain`) --> record
 //!  cloud -----+
 //!  gossip ----+
 //! ```
@@ -32,36 +33,37 @@ use strays::Strays;
 use totals::Totals;
 pub use wishes::{Constraints, Wish};
 
-/// Where this node stands between in service and drained.
+/// This node's service state and its current or most recent drain.
 #[derive(Debug, Default)]
 pub struct OwnDrain {
     pub state: NodeState,
     pub drain: Option<Drain>,
-    /// It waits for the registry.
+    /// A drain that is waiting for admission by the registry.
     pending: Option<Request>,
     last_record: Option<DrainRecord>,
     by_plan: ByPlan,
-    /// When it last asked for its own drain, since its machine is to go.
+    /// When this node last requested its own drain because its instance is being retired.
     asked_to_leave: Option<Mono>,
-    /// Why the last drain that nobody waits for was refused: it is asked for again, and that is logged once.
+    /// Why the last automatic drain request was refused. Such requests are retried, and this prevents logging the same
+    /// refusal again.
     refused: Option<DrainRefusal>,
     strays: Strays,
-    /// Its machine is gone then, as an operator says, and the drain does not know yet.
+    /// When the instance will be terminated, according to an operator. Held until the next step passes it to the drain.
     gone: Option<Mono>,
     pub totals: Totals,
 }
 
-/// What is on disk, so that a drain survives its agent.
+/// The drain state that is saved to disk so that it survives an agent restart.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Saved {
     Draining(Box<Drain>),
-    /// Drained, and not brought back.
+    /// The node is drained and has not been returned to service.
     Offline(Box<DrainRecord>),
 }
 
 impl OwnDrain {
-    /// A drain that was saved goes on, a drained node stays out of service.
+    /// Restores the saved state. A saved drain resumes, and a drained node stays out of service.
     pub(super) fn resume(&mut self, saved: Option<Saved>, view: View<'_>, out: &mut Outbox) {
         match saved {
             Some(Saved::Draining(mut drain)) => {
@@ -86,12 +88,13 @@ impl OwnDrain {
         self.drain.as_ref().map(Drain::report)
     }
 
-    /// Whoever ordered the last drain wants the machine to stay.
+    /// Whether the last drain was requested with `keep`, so the instance must not be terminated.
     pub(super) fn keeps_machine(&self) -> bool {
         self.last_record.as_ref().is_some_and(|record| record.keep)
     }
 
-    /// It leaves service, or has left it, with a machine that its cloud wants kept and nobody else, while that can be taken back.
+    /// Whether the node is draining or drained only because the cloud put its instance in standby, and can still return
+    /// to service.
     pub(super) fn is_kept_by_cloud(&self) -> bool {
         let (keep, by_hand) = match (&self.drain, &self.last_record) {
             (Some(drain), _) if drain.phase() < Phase::Cleanup => (drain.order().keep, drain.order().by_hand),
@@ -101,22 +104,23 @@ impl OwnDrain {
         keep && !by_hand
     }
 
-    /// Whether somebody ordered the last drain, and neither a plan nor a replacement.
+    /// Whether the last drain was requested manually, rather than by a plan or a replacement.
     pub(super) fn was_by_hand(&self) -> bool {
         self.last_record.as_ref().is_some_and(|record| record.by_hand)
     }
 
-    /// Why no plan drains this node now.
+    /// Returns why this node currently declines drains by plan, if it does.
     pub(super) fn declines(&self) -> Option<&str> {
         self.by_plan.declines()
     }
 
-    /// Whether a plan began the drain under way.
+    /// Whether a plan started the current drain.
     pub(super) fn is_by_plan(&self) -> bool {
         self.drain.as_ref().is_some_and(|drain| drain.order().plan.is_some())
     }
 
-    /// Streams that MediaMTX here must not have: handed over in this drain, or in the one that took the node out of service.
+    /// Returns the streams that the local MediaMTX must not pull, because the current or completed drain handed them
+    /// over.
     pub(super) fn released(&self) -> Vec<StreamName> {
         if let Some(drain) = &self.drain {
             return drain.released();
@@ -127,13 +131,13 @@ impl OwnDrain {
         gone.map(|camera| camera.stream.clone()).collect()
     }
 
-    /// True when the report is on this node's drain.
+    /// Passes a worker's report to the drain. Returns false if the report is about a different drain.
     pub(super) fn worker_reported(&mut self, report: &WorkerReport) -> bool {
         let drain = self.drain.as_mut().filter(|drain| drain.id() == report.drain());
         drain.map(|drain| drain.worker_reported(report.clone())).is_some()
     }
 
-    /// The drain under way, or the last one since the agent started.
+    /// Returns the current drain, or else the last drain since the agent started.
     pub fn view(&self, now: Mono) -> Option<DrainView> {
         if let Some(drain) = &self.drain {
             return Some(drain.view(now));

@@ -1,4 +1,4 @@
-//! A node driven by events alone, on virtual time: where tests begin, those of other crates too.
+//! A test harness that drives a single node with events on virtual time. Tests in other crates use it too.
 
 use std::time::Duration;
 
@@ -89,7 +89,7 @@ pub fn peer(name: &str, role: Role) -> Peer {
     }
 }
 
-/// A node and its virtual time.
+/// A node under test and its virtual clock.
 #[derive(Debug)]
 pub struct World {
     pub node: Node,
@@ -107,13 +107,13 @@ impl World {
         (Self { node, now }, effects)
     }
 
-    /// In service, with two peers of its role, and Redis.
+    /// Creates a node that is in service, with two peers of the same role and a reachable Redis.
     pub fn serving(role: Role) -> Self {
         let (mut world, _) = Self::new(role);
         world.look(&[]);
         world.apply(Event::Registry { reachable: true });
         if role == Role::Distribution {
-            // Streams are to be had.
+            // A distribution node needs an ingestion node to get streams from.
             world.apply(Event::Peers(vec![peer("i1", Role::Ingestion)]));
         }
         world.apply(Event::Peers(vec![peer("b", role), peer("c", role)]));

@@ -1,4 +1,5 @@
-//! What the node wants done.
+//! The effects that the node asks the agent to perform. The agent's event loop passes each effect to the adapter that
+//! does the I/O.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,62 +23,64 @@ use crate::inventory::Camera;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
-    /// By gossip.
+    /// Publish this report by gossip.
     Publish(OwnReport),
-    /// Write this to disk, so that it outlives the agent.
+    /// Write the operator controls to disk, so that they survive an agent restart.
     PersistControls(SavedControls),
-    /// Redis: this node's whole projection, and records of dead peers it speaks for.
+    /// Write this node's records to Redis, along with those of any dead peers that it reports for.
     Project(Box<Projection>),
-    /// Redis pub/sub and event log, SSE, webhook.
+    /// Publish an event to Redis (pub/sub and event log), server-sent events and webhooks.
     Announce(FleetEvent),
-    /// SSE of this agent only: an event that another node announced by gossip.
+    /// Send an event only to this agent's server-sent event clients. The event was derived from another node's gossip.
     Echo(FleetEvent),
-    /// Run the admission script.
+    /// Run the Redis script that admits or refuses a drain.
     Admit {
         drain: DrainId,
         node: NodeId,
         role: Role,
         serving: Vec<NodeId>,
         minimum: u32,
-        /// The plan that wants it carries this token: refused when Redis knows of another term. `None`: an operator does.
+        /// The fencing token of the plan that requested the drain. Redis refuses the drain if it knows a different
+        /// term. `None` if no plan requested it.
         plan: Option<Token>,
     },
-    /// Free the place that the admission script gave, at the end of a drain.
+    /// Release the drain slot that the admission script granted. Sent when a drain ends.
     ReleaseAdmission {
         node: NodeId,
     },
-    /// Write this to disk (`None`: remove the file) before anything after it in the list is done, but for
-    /// [`OwnReport::Drain`].
+    /// Write the drain state to disk, or remove the file if `None`. This must finish before any later effect is
+    /// performed, except [`OwnReport::Drain`].
     Persist(Option<Saved>),
-    /// Ask Redis for a lease; [`super::event::Event::LeaseAnswered`] is the answer, always.
+    /// Send a lease request to Redis. Always answered by [`super::event::Event::LeaseAnswered`].
     Lease(LeaseOrder),
-    /// Write to the registry as an orchestrator; [`super::event::Event::FencedWritten`] is the answer, always.
+    /// Write to the registry as the orchestrator. Always answered by [`super::event::Event::FencedWritten`].
     WriteFenced(FencedWrites),
-    /// Call the cloud; [`super::event::Event::CloudAnswered`] is the answer, always.
+    /// Call the cloud API. Always answered by [`super::event::Event::CloudAnswered`].
     Cloud(CloudAsk),
-    /// Tell the group that launches or ends this machine; [`super::event::Event::HookAnswered`] is the answer.
+    /// Respond to a lifecycle hook of this instance's scaling group. Answered by [`super::event::Event::HookAnswered`].
     AnswerHook(HookAsk),
-    /// Write the terms to disk; [`super::event::Event::TermsSaved`] says whether they are there.
+    /// Write the election terms to disk. [`super::event::Event::TermsSaved`] reports whether that succeeded.
     SaveTerms(Terms),
-    /// What the agent-check answers from now on.
+    /// Set the state that the agent-check reports to load balancers from now on.
     BalancerWord(BalancerWord),
-    /// Zones whose load balancers are to send next to nobody here ([`super::publishing`]).
+    /// Set the zones whose load balancers should send almost no clients to this node (see [`super::publishing`]).
     ServedZones(BTreeSet<String>),
-    /// Owners of all streams, for the resolver.
+    /// Give the resolver the owners of all streams.
     Owners(Vec<(StreamName, StreamOwner)>),
-    /// Streams that this node keeps open by reading them itself, the whole list each time.
+    /// Keep these streams open by reading them locally. The list replaces the previous one.
     KeepWarm(Vec<StreamName>),
-    /// Pulled streams whose paths MediaMTX must not have, since another node has them now; the whole list each time.
-    /// What is not in it any more is put back as it was.
+    /// Remove the paths of these pulled streams from MediaMTX, because another node owns them now. The list replaces
+    /// the previous one, and paths that are no longer on it are restored.
     RemovePaths(Vec<StreamName>),
-    /// MediaMTX was seen with a path of that list a while after it was given: it was restarted, or somebody added it.
+    /// Apply the last `RemovePaths` list again. MediaMTX still has one of its paths, because it restarted or the path
+    /// was added back.
     CheckRemovedPaths,
-    /// Pulled cameras, the whole list each time: MediaMTX is to have exactly these paths beside the operator's own.
+    /// Set the pulled cameras. MediaMTX must have exactly these paths in addition to the operator's own.
     Pull(PullOrders),
-    /// MediaMTX was seen without a path that it should have.
+    /// Apply the last `Pull` effect again, because MediaMTX lacks one of its paths.
     CheckPulls,
-    /// Ask this camera, of which MediaMTX has no path now, why it delivers nothing; [`super::event::Event::CameraAsked`] is
-    /// the answer, always. `after`: until MediaMTX has hung up on it.
+    /// Probe a camera whose path has been removed from MediaMTX, to find out why it delivers nothing. Wait for `after`
+    /// first, so that MediaMTX has disconnected. Always answered by [`super::event::Event::CameraProbed`].
     AskCamera {
         camera: Arc<Camera>,
         after: Duration,
@@ -85,19 +88,19 @@ pub enum Effect {
     Disconnect {
         protocol: Protocol,
         session: String,
-        /// What it publishes, if it does, where that is a plain path.
+        /// The stream that the session publishes. `None` for readers, and for names that are not plain paths.
         publishes: Option<StreamName>,
     },
-    /// Look whether these answer.
+    /// Check whether these RTSP servers respond.
     Check(CheckList),
     /// Run `mediamtx.restart_command`.
     RestartServer,
-    /// Write [`super::Node::availability_record`] to disk, when it suits.
+    /// Write [`super::Node::availability_record`] to disk. This is not urgent.
     KeepAvailability,
-    /// Pass a worker's report on to the agent at this URL, whose drain it is about.
+    /// Forward a worker's report to the agent at this URL, which runs the drain that the report is about.
     ForwardReport {
         http: String,
-        /// [`mtxfleet_wire::NodeFacts::knows_agents`] of that agent.
+        /// The target agent's [`mtxfleet_wire::NodeFacts::knows_agents`].
         knows_agents: bool,
         report: WorkerReport,
     },
@@ -105,93 +108,95 @@ pub enum Effect {
         ticket: Ticket,
         answer: Result<DrainView, DrainRefusal>,
     },
-    /// How often the event loop ticks and looks at MediaMTX from now on.
+    /// Set how often the event loop ticks and samples MediaMTX.
     SetPace(Pace),
-    /// The drain is over and the configuration says that the agent ends then.
+    /// Exit the agent. The drain is complete, and the agent is configured to exit when drained.
     Exit,
 }
 
-/// A node that has a stream from its camera.
+/// A node that receives a stream directly from its camera.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamOwner {
     pub node: NodeId,
-    /// `host:port` of its RTSP server.
+    /// The `host:port` of the node's RTSP server.
     pub rtsp: String,
-    /// That speaks through TLS only.
+    /// Whether that RTSP server accepts only TLS.
     pub tls: bool,
-    /// Where the fleet reads from it instead.
+    /// The node's RTSPS endpoint, which other nodes use in preference to `rtsp`.
     pub rtsps: Option<mtxfleet_wire::Rtsps>,
-    /// This node's MediaMTX trusts the certificate there.
+    /// Whether the local MediaMTX trusts the certificate of the RTSPS endpoint.
     pub is_trusted: bool,
-    /// The node is dead. It may be that only its agent is.
+    /// Whether gossip considers the node dead. Its MediaMTX may still be running.
     pub dead: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pace {
-    /// In service: a look at MediaMTX and a tick as often as configured, every second.
+    /// Tick and sample MediaMTX at the configured interval, which is one second by default.
     Calm,
-    /// In a drain, where each look may end a phase: every 200 ms.
+    /// Sample MediaMTX every 200 ms. Used during a drain, when any sample may end a phase.
     Brisk,
 }
 
-/// What the agent says to a load balancer's agent-check.
+/// The backend state that the agent reports to a load balancer's agent-check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BalancerWord {
-    /// In service: `up` with a weight of 1 to 100 %. (100 % on hashed backends.)
+    /// In service. Sends `up` with a weight of 1 to 100 %, which is always 100 % for hashed backends.
     Up { weight: u8 },
-    /// The same for one that heard `drain` last, or is new: `ready up`, which ends a drain. See [`super::publishing::ready_heard`].
+    /// In service. Sends `ready up`, which ends the drain state of a load balancer that is new or last received
+    /// `drain`. See [`super::publishing::ready_tracker`].
     Ready { weight: u8 },
-    /// Nothing new: `drain`.
+    /// The node takes no new connections. Sends `drain`.
     Drain,
-    /// MediaMTX is away, or its recordings have no room: `down`.
+    /// The node cannot serve, for example because MediaMTX is down or the recording disk is full. Sends `down`.
     Down,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Projection {
     pub node: NodeRecord,
-    /// Streams owned here; the same list for as long as none changes.
+    /// The streams that this node owns. The same `Arc` is reused until a stream changes.
     pub streams: Arc<[StreamRecord]>,
-    /// Legs connected here.
+    /// The worker legs connected to this node.
     pub legs: Vec<LegRecord>,
-    /// Peers found dead, whose records this node (the first live one in order) marks `offline`.
+    /// Records that mark dead peers as `offline`. Only the orchestrator and the live node with the lowest ID write
+    /// them.
     pub offline: Vec<NodeRecord>,
 }
 
-/// Paths of pulled cameras as they are to be in MediaMTX, all of them.
+/// The complete set of camera paths that the agent wants in MediaMTX.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PullOrders {
-    /// Cameras whose path MediaMTX has to have.
+    /// The cameras that MediaMTX must pull.
     pub pull: Vec<Arc<Camera>>,
-    /// Paths of ours that stay as they are: the inventory cannot be read, so nobody knows better.
+    /// Agent-managed paths to leave unchanged, because their inventory entries cannot be read.
     pub keep: BTreeSet<StreamName>,
-    /// Cameras of this node whose paths MediaMTX must not have for now, since the agent asks them in its place.
+    /// Cameras whose paths must be absent from MediaMTX while the agent probes them.
     pub asked: BTreeSet<StreamName>,
 }
 
 impl PullOrders {
-    /// Cameras that MediaMTX tries, or the agent in its place.
+    /// Returns the cameras that MediaMTX pulls or the agent probes.
     pub(crate) fn tried(&self) -> impl Iterator<Item = &StreamName> {
         self.pull.iter().map(|camera| &camera.name).chain(&self.asked)
     }
 }
 
-/// RTSP servers to look at.
+/// The RTSP servers to health-check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckList {
-    /// `host:port` of this node's own RTSP server, when it is its turn.
+    /// The `host:port` of this node's own RTSP server, if its check is due.
     pub own: Option<String>,
     pub peers: Vec<PeerToCheck>,
-    /// Members that gossip has for dead, and `host:port` of their RTSP servers.
+    /// Members that gossip considers suspect or dead, with the `host:port` of their RTSP servers.
     pub silent: Vec<(NodeId, String)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerToCheck {
     pub node: NodeId,
-    /// `host:port` of its RTSP server.
+    /// The `host:port` of the peer's RTSP server.
     pub rtsp: String,
-    /// `http://host:port` of its agent.
+    /// The `http://host:port` of the peer's agent.
     pub http: String,
 }

@@ -1,4 +1,5 @@
-//! What the edges tell the node.
+//! The events that adapters deliver to the node. They are the node's only input: samples, gossip, answers to effects,
+//! API requests and the passing of time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,137 +24,138 @@ use super::verdict::names::StableNames;
 
 #[derive(Debug)]
 pub enum Event {
-    /// Time has passed; comes once a second, in a drain ten times.
+    /// Time has passed. Sent once per second, or ten times per second during a drain.
     Tick,
-    /// A look at MediaMTX, or why there was none.
+    /// A sample of MediaMTX's state, or the reason why sampling failed.
     Server(Result<ServerSample, ServerProblem>),
     Machine(MachineSample),
-    /// Problems that the edges see around this node now, all of them.
+    /// The complete list of problems that the adapters currently detect on this node.
     Diagnostics(Vec<Finding>),
-    /// Where the fleet's stable names lead now, and from where load balancers ask.
+    /// The addresses that the fleet's DNS names resolve to, and the addresses that load balancers poll from.
     Names(StableNames),
-    /// So many answers from this node's recordings are under way.
+    /// The number of downloads of this node's recordings that are in progress.
     RecordingsFetched(u32),
-    /// MediaMTX asked for a stream, and was sent to its owner.
+    /// MediaMTX requested a stream, and the resolver directed it to the stream's owner.
     SentToOwner,
-    /// The answer to [`super::effect::Effect::Check`].
+    /// The result of [`super::effect::Effect::Check`].
     Checked(Checked),
-    /// All peers as gossip knows them now (this node is not among them).
+    /// The current gossip state of all other nodes.
     Peers(Vec<Peer>),
-    /// Redis answers, or does not.
+    /// Whether Redis is reachable.
     Registry {
         reachable: bool,
     },
-    /// Other nodes that the registry lists as in service, or at least not as out of it.
+    /// The other nodes that the registry does not list as out of service.
     Registered(Vec<NodeId>),
-    /// The answer to [`super::effect::Effect::Admit`].
+    /// The result of [`super::effect::Effect::Admit`].
     Admission {
         drain: DrainId,
         answer: Admission,
     },
-    /// The answer to [`super::effect::Effect::Lease`] of this role with this number.
+    /// The result of the [`super::effect::Effect::Lease`] request with this role and number.
     LeaseAnswered {
         role: Role,
         number: u64,
         answer: LeaseAnswer,
     },
-    /// The answer to [`super::effect::Effect::WriteFenced`] with this number.
+    /// The result of the [`super::effect::Effect::WriteFenced`] request with this number.
     FencedWritten {
         number: Option<u64>,
         answer: FencedAnswer,
     },
-    /// The call with this number takes longer than usual, and is under way.
+    /// The cloud call with this number is taking longer than usual but is still in progress.
     CloudGoesOn {
         number: u64,
     },
-    /// The answer to [`super::effect::Effect::Cloud`] with this number.
+    /// The result of the [`super::effect::Effect::Cloud`] call with this number.
     CloudAnswered {
         number: u64,
         answer: Result<CloudAnswer, CloudError>,
     },
-    /// Whether this machine is to go, and why: once at the start, where the cloud has hooks, and when it changes.
+    /// The cloud's termination notice for this instance, if there is one. Sent on every change, and once at startup if
+    /// the cloud has lifecycle hooks.
     Farewell(Option<Farewell>),
-    /// Whether somebody has put this machine in standby: once its cloud has said so, and when it changes.
+    /// Whether this instance is in standby. Sent when the cloud first reports it and on every change.
     Standby(bool),
-    /// Load balancers that were told `drain` may send newcomers here for so long yet.
+    /// Load balancers that have received `drain` may keep sending new clients here for this long.
     NewcomersSent(Duration),
-    /// The answer to [`super::effect::Effect::AnswerHook`] with this number.
+    /// The result of the [`super::effect::Effect::AnswerHook`] call with this number.
     HookAnswered {
         number: u64,
         answer: Result<HookAnswer, CloudError>,
     },
-    /// The answer to [`super::effect::Effect::SaveTerms`].
+    /// The result of [`super::effect::Effect::SaveTerms`].
     TermsSaved {
         terms: Terms,
         done: bool,
     },
-    /// Another inventory of pulled cameras, or why there is none.
+    /// A new camera inventory, or the reason why it could not be loaded.
     Inventory(InventoryNews),
-    /// The paths of pulled cameras in MediaMTX, after each comparison.
+    /// The camera paths that MediaMTX has. Sent after each comparison with the desired paths.
     PathsCompared(PullsReport),
-    /// What came of asking a camera, as the inventory had it with this hash: why it delivers nothing, or that it should.
+    /// The result of probing a camera. `hash` identifies the inventory entry that was probed.
     CameraAsked {
         stream: StreamName,
         hash: String,
         answer: Result<(), CameraFault>,
     },
-    /// A load balancer asked for this node's agent-check line and was answered `word`. `who` is the text that its
-    /// `agent-send` makes it send.
+    /// A load balancer polled the agent-check and received `state`. `poller` is the name that it sent with
+    /// `agent-send`.
     BalancerPolled {
         who: String,
         word: BalancerWord,
     },
-    /// A worker said something, to whichever node it concerns.
+    /// A worker's progress report, which may concern any node's drain.
     WorkerReport {
         report: WorkerReport,
         via: Via,
     },
-    /// Somebody wants this node drained. The answer goes out as [`super::effect::Effect::Answer`] with the same ticket.
+    /// An API request to drain this node. The node replies with [`super::effect::Effect::Answer`] and the same ticket.
     DrainOrdered {
         ticket: Ticket,
         order: DrainOrder,
     },
-    /// Somebody wants the drain cancelled, or the drained node back.
+    /// An API request to cancel the drain, or to return the drained node to service.
     UndrainOrdered {
         ticket: Ticket,
     },
-    /// How far this node's recordings are in the archive.
+    /// The progress of uploading this node's recordings to the archive.
     Archived(Archived),
-    /// Somebody pauses or resumes a role.
+    /// An API request to pause or resume autoscaling for a role.
     ControlOrdered {
         order: ControlOrder,
         paused: bool,
     },
-    /// Somebody wants all machines of a role replaced, or no more of them.
+    /// An API request to start, stop or continue replacing all instances of a role.
     RenewalOrdered {
         order: RenewalOrder,
     },
-    /// Somebody wants this node kept, or no longer.
+    /// An API request to protect this node from automatic drains, or to remove the protection.
     ProtectOrdered {
         protected: bool,
     },
-    /// Somebody says that the camera, or the load balancer, of this name was removed for good.
+    /// An API request to stop reporting a decommissioned camera or load balancer as missing.
     ForgetOrdered {
         stream: StreamName,
     },
-    /// What another agent has seen of cameras.
+    /// Another agent's availability history, from which this node learns about cameras.
     Learned(Record),
-    /// Which of the fleet's settings this node has.
+    /// The version of the fleet settings that this node has.
     Settings(SettingsReport),
-    /// The configuration was read again, and this is what it says now.
+    /// The configuration was reloaded, with these settings as the result.
     Reloaded(Box<NodeSettings>),
 }
 
-/// How a worker's report came.
+/// The channel through which a worker's report arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Via {
-    /// Every agent reads it there.
+    /// Through Redis, so every agent receives the report.
     Registry,
-    /// Only this agent has it.
+    /// Over HTTP, so only this agent has the report.
     Http,
 }
 
-/// Ties an HTTP request to its answer.
+/// Matches an HTTP request with its answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Ticket(pub u64);
 
@@ -161,33 +163,34 @@ pub struct Ticket(pub u64);
 pub enum Admission {
     Admitted,
     Refused(DrainRefusal),
-    /// Redis did not answer.
+    /// Redis did not respond.
     Unreachable(String),
 }
 
-/// Paths of pulled cameras as they are in MediaMTX.
+/// The camera paths that MediaMTX currently has.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PullsReport {
-    /// Paths that an agent added.
+    /// The paths that an agent added.
     pub ours: BTreeSet<StreamName>,
-    /// What the inventory said of these when they were added: hashes of all of it, and of all but the login.
+    /// Two hashes of the inventory entry that each path was added from: one of the whole entry, and one without the
+    /// credentials.
     pub hashes: BTreeMap<StreamName, (String, String)>,
-    /// Those of them that were not known when the last orders were made, and are not in these: MediaMTX has them from an old file.
-    /// They go unless the next orders keep them.
+    /// Agent-managed paths that MediaMTX restored from an old configuration file, and that the last `DesiredPulls` did
+    /// not know about. They are removed unless the next `DesiredPulls` includes them.
     pub unordered: BTreeSet<StreamName>,
-    /// Cameras whose path is there and is not ours.
+    /// Cameras that cannot be pulled because the operator has a path with the same name.
     pub in_the_way: BTreeSet<StreamName>,
-    /// Cameras whose path was refused, with MediaMTX's words.
+    /// Cameras whose path MediaMTX rejected, with its error message.
     pub refused: BTreeMap<StreamName, String>,
 }
 
-/// What was seen of RTSP servers.
+/// The results of RTSP health checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Checked {
     pub own: Option<bool>,
-    /// Peers, and whether their RTSP port answered. A peer that could not be reached at all, its agent neither, is not
-    /// among them: that says nothing of its server.
+    /// Whether each peer's RTSP port responded. A peer whose agent is unreachable too is omitted, because that shows
+    /// nothing about its MediaMTX.
     pub peers: Vec<(NodeId, bool)>,
-    /// Members that gossip has for dead, and whether their RTSP port answered.
+    /// Whether the RTSP port of each suspect or dead member responded.
     pub silent: Vec<(NodeId, bool)>,
 }

@@ -1,4 +1,5 @@
-//! How well this node is, what is tried against it, and how available everybody was.
+//! Checks this node's health and restarts MediaMTX when that may help. It also health-checks a sample of peers and
+//! records the availability of nodes and streams.
 
 pub mod availability;
 pub mod ills;
@@ -20,22 +21,22 @@ use availability::Availabilities;
 use ills::{Ills, Signs};
 use probing::Probing;
 
-/// A node that has just started knows nobody yet: what it does not see is not missing.
+/// Availability is not recorded for this long after startup, because the node does not know all its peers yet.
 const SETTLED_AFTER: Duration = Duration::from_secs(15);
 
-/// What an orchestrator has the others hear of their machines.
+/// What an orchestrator gossips about other nodes' instances.
 #[derive(Debug, Default)]
 pub struct OthersMachines {
-    /// To be replaced by its order.
+    /// The instances whose replacement this orchestrator has ordered.
     pub replaced: Vec<Replaced>,
-    /// Ended by the cloud itself.
+    /// The instances that the cloud is terminating on its own initiative.
     pub ending: Vec<InstanceId>,
 }
 
 #[derive(Debug, Default)]
 pub struct Health {
     ills: Ills,
-    /// As it is told to the others.
+    /// The health report that is gossiped to other nodes.
     pub report: HealthReport,
     pub probing: Probing,
     pub availability: Availabilities,
@@ -46,11 +47,12 @@ impl Health {
         Self { ills: Ills::new(now), ..Self::default() }
     }
 
-    /// With the tick: once a second, ten times in a drain. `machines`: what this node says of others' as an orchestrator.
+    /// Runs the health checks. Called on every tick. `machines` is what this node reports about other instances if it
+    /// is the orchestrator.
     pub fn look(&mut self, view: View<'_>, machines: OthersMachines, out: &mut Outbox) {
         self.probing.look(view);
         let now = view.now.mono;
-        // Started again it would serve at the old port: a new one waits until nobody is connected.
+        // While a new RTSP port is waiting to be applied, a restart would only bring MediaMTX back on the old port.
         let keeps_its_port = view.server.waits_for("rtspAddress") && self.ills.ills(now) == [Ill::Rtsp];
         let in_service = view.state == NodeState::Active && !keeps_its_port;
         if self.ills.see(now, self.signs(view), in_service, view.settings.health) {
@@ -77,12 +79,13 @@ impl Health {
         }
     }
 
-    /// Ills that keep balancers from sending anything here, beside those that they are told of in other ways.
+    /// Whether the RTSP port or all streams have failed, so that load balancers must not send clients here. Other
+    /// faults are checked separately.
     pub fn delivers_nothing(&self) -> bool {
         self.report.ills.iter().any(|ill| matches!(ill, Ill::Rtsp | Ill::Streams))
     }
 
-    /// Who reads here still gets frames, whatever else is wrong.
+    /// Whether connected readers still receive frames despite any faults.
     pub fn serves(&self) -> bool {
         !self.report.ills.iter().copied().any(Ill::is_of_server)
     }
@@ -98,8 +101,8 @@ impl Health {
         Signs { server, odd, streams: self.streams_deliver(view), disk }
     }
 
-    /// Whether what this node has, or tries to get, delivers. `None` where nothing can be said: no streams, or streams that
-    /// deliver nothing at their owner either, which is not this node's doing. One camera alone that is still is no proof.
+    /// Whether this node's streams deliver data. Returns `None` if there is no evidence: the node has no streams, has
+    /// only one stalled camera, or its streams are stalled at their owners too.
     fn streams_deliver(&self, view: View<'_>) -> Option<bool> {
         if view.server.flows() {
             return Some(true);
@@ -141,10 +144,10 @@ impl Health {
         if view.uptime() < SETTLED_AFTER || !self.availability.is_due(now.mono) || view.is_cut_off() {
             return;
         }
-        // Of the others nobody knows whether they find streams.
+        // Only this node's own ability to find streams is known. Other nodes are assumed to find them.
         let finds_streams = |member: &Member| !view.is_me(member) || self.probing.finds_streams(view) != Some(false);
         let serves = |role| view.fleet.everyone().any(|member| member.serves(role) && finds_streams(member));
-        // Both clusters, whether or not anybody is in them.
+        // Record both clusters, even if one has no nodes.
         let mut seen =
             [Role::Ingestion, Role::Distribution].map(|role| (Subject::Cluster(role), serves(role))).to_vec();
         let mut streams: BTreeMap<&StreamName, bool> = BTreeMap::new();

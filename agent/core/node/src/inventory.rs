@@ -1,12 +1,12 @@
-//! The inventory of pulled cameras: a TOML file of its own, or a hash in Redis, read like the configuration, all of its
-//! errors at once. `docs/ref/config.md` has every key.
+//! Parses the inventory of pulled cameras from a TOML file, the fleet settings or a Redis hash. All errors are reported
+//! together. `docs/ref/config.md` lists the keys.
 //!
-//! It is read entry by entry: one that is wrong, or whose name stands twice, is named and left out, and the others are taken.
-//! What is left out goes by its *name* only: the name is placed like any other, so that nodes that read an entry differently
-//! (a password file that one of them lacks) place all other cameras alike, and a camera that is pulled already stays as it is.
+//! An invalid or duplicated entry is reported and skipped, and the other entries still load. The name of a skipped
+//! entry still takes part in placement. Nodes that disagree about one entry, for example because one lacks a password
+//! file, therefore place all other cameras identically. A camera that is already being pulled keeps running.
 //!
-//! A camera's password is in [`Camera`] and in the order to MediaMTX, and nowhere else: `Debug` shows none, errors repeat
-//! no URL that may hold one, and gossip carries only a hash with the cluster key.
+//! A camera's password exists only in [`Camera`] and in the request to MediaMTX. `Debug` output hides it, errors never
+//! repeat a URL that may contain it, and gossip carries only a hash keyed with the cluster key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,51 +19,55 @@ use mtxfleet_config_reader::{ClusterKey, ConfigError, ConfigErrors, Credentials}
 use mtxfleet_wire::StreamName;
 use url::Url;
 
-/// Cameras of one inventory. MediaMTX and gossip carry this many; a larger one is surely a mistake.
+/// The maximum number of cameras in an inventory. MediaMTX and gossip can handle this many, and more is almost
+/// certainly a mistake.
 const MOST_CAMERAS: usize = 20_000;
 
-/// Bytes of an inventory, at most: 20,000 cameras with 800 each.
+/// The maximum size of an inventory in bytes, enough for 20,000 cameras of 800 bytes each.
 pub const LONGEST_INVENTORY: usize = 16 << 20;
 
-/// The overlay of a Raspberry Pi's own camera: free text, without effect where the source is another.
+/// The MediaMTX path setting that marks a path as added by an agent. It holds free text and has no effect unless the
+/// source is a Raspberry Pi camera.
 pub const MARK_KEY: &str = "rpiCameraTextOverlay";
 
-/// One camera that the fleet connects to.
+/// A camera that the fleet pulls.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Camera {
     pub name: StreamName,
-    /// `rtsp://` or `rtsps://`, without credentials.
+    /// The `rtsp://` or `rtsps://` URL, without credentials.
     url: Url,
     credentials: Option<Credentials>,
     transport: &'static str,
-    /// SHA-256 of its certificate, for `rtsps` with one that nobody vouches for.
+    /// The SHA-256 fingerprint of the camera's certificate, for `rtsps` with a self-signed certificate.
     fingerprint: Option<String>,
-    /// `None`: as `pathDefaults` has it.
+    /// MediaMTX's `useAbsoluteTimestamp`. `None` uses the value from `pathDefaults`.
     absolute_timestamp: Option<bool>,
     record: Option<bool>,
-    /// It serves one connection at a time, so it cannot be pulled by its next owner first.
+    /// Whether the camera accepts only one connection at a time, so that it must be released before its next owner can
+    /// pull it.
     pub single_connection: bool,
-    /// HMAC over all of it, the password too: tells whether a path in MediaMTX is still what the inventory says.
+    /// An HMAC of the path settings, including the password. It shows whether a path in MediaMTX still matches the
+    /// inventory.
     pub hash: String,
-    /// HMAC over device, user and password: tells other nodes which login is meant, and nothing of it.
+    /// An HMAC of the device, user and password. It identifies the credentials to other nodes without revealing them.
     pub login: Option<String>,
-    /// HMAC over all but the login.
+    /// An HMAC of everything except the credentials.
     pub rest: String,
 }
 
 impl Camera {
-    /// The URL as MediaMTX takes it, with the credentials. Never to be logged.
+    /// Returns the source URL for MediaMTX, including the credentials. Never log it.
     pub fn source(&self) -> String {
         let mut url = self.url.clone();
         if let Some(Credentials { user, password }) = &self.credentials {
-            // Neither fails: the URL has a host.
+            // Neither call can fail, because the URL has a host.
             _ = url.set_username(&in_source(user));
             _ = url.set_password(Some(&in_source(password)));
         }
         url.into()
     }
 
-    /// Without credentials.
+    /// Returns the URL without credentials.
     pub const fn url(&self) -> &Url {
         &self.url
     }
@@ -72,18 +76,18 @@ impl Camera {
         self.credentials.as_ref()
     }
 
-    /// The same login at the same device.
+    /// Whether both cameras use the same credentials on the same device.
     pub fn logs_in_like(&self, other: &Self) -> bool {
         self.login.is_some() && self.login == other.login
     }
 
-    /// Host and port: what counts wrong logins.
+    /// Returns the host and port, which identify the device that counts failed authentications.
     pub fn device(&self) -> (Option<&str>, u16) {
         let usual = if self.url.scheme() == "rtsps" { 322 } else { 554 };
         (self.url.host_str(), self.url.port().unwrap_or(usual))
     }
 
-    /// All else is the same.
+    /// Whether the two entries differ only in their credentials.
     pub fn differs_in_login_alone(&self, other: &Self) -> bool {
         self.login != other.login && self.rest == other.rest
     }
@@ -96,13 +100,13 @@ impl Camera {
         self.fingerprint.as_deref()
     }
 
-    /// Its user or password holds what a URL has in the place of another character, such as `%40`.
+    /// Whether the user or password contains something that looks like percent-encoding, such as `%40`.
     fn has_escapes(&self) -> bool {
         let Some(Credentials { user, password }) = &self.credentials else { return false };
         [user, password].into_iter().any(|text| escapes(text).any(|is_escape| is_escape))
     }
 
-    /// The settings of its path, as `/v3/config/paths/add` takes them. `mark` says that an agent added it.
+    /// Returns the path settings for `/v3/config/paths/add`. `mark` identifies the path as added by an agent.
     pub fn path_settings(&self, mark: &str) -> serde_json::Value {
         let mut settings = serde_json::json!({
             "source": self.source(),
@@ -136,46 +140,49 @@ impl Camera {
     }
 }
 
-/// All cameras that are to be pulled.
+/// All cameras that the fleet should pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inventory {
     pub cameras: BTreeMap<StreamName, Arc<Camera>>,
-    /// Names of entries that are wrong, and names that stand more than once: all entries of such a name are left out, so
-    /// that it does not matter which of them stands first.
+    /// The names of invalid or duplicated entries. Every entry with such a name is skipped, so their order does not
+    /// matter.
     pub wrong: BTreeSet<StreamName>,
-    /// Some entry has no name that can be read: whose it is nobody knows.
+    /// Whether some entry has no readable name, and so could refer to any camera.
     pub has_nameless: bool,
-    /// What is wrong with the entries that are left out.
+    /// The errors in the skipped entries.
     pub problems: ConfigErrors,
-    /// Tells two inventories apart, and nothing of what they hold.
+    /// A keyed hash that distinguishes inventories without revealing their contents.
     pub hash: String,
-    /// Passwords stand in files of their own, which may change alone.
+    /// Whether any password is read from a separate file, which can change while the inventory does not.
     pub has_password_files: bool,
 }
 
-/// Of the hash in Redis: a camera's name to a JSON object with the keys of the file but `name`.
+/// The contents of the Redis hash. Each camera name maps to a JSON object with the same keys as the file, except
+/// `name`.
 pub type CameraFields = BTreeMap<String, String>;
 
-/// No inventory may hold so much.
+/// Whether the fields exceed the limit on cameras or on bytes.
 pub fn is_too_much(fields: &CameraFields) -> bool {
     let bytes: usize = fields.iter().map(|(name, json)| name.len() + json.len()).sum();
     fields.len() > MOST_CAMERAS || bytes > LONGEST_INVENTORY
 }
 
 impl Inventory {
-    /// `file_name` is for the errors, and password files are sought from its folder.
+    /// Parses an inventory file. `file_name` appears in errors, and password files are resolved relative to its
+    /// directory.
     ///
     /// # Errors
-    /// Every error of a text that is no list of cameras. What is wrong with single entries is in [`Inventory::problems`].
+    /// Fails if the text is not a list of cameras. Errors in individual entries go into [`Inventory::problems`]
+    /// instead.
     pub fn parse(text: &str, file_name: &str, key: &ClusterKey) -> Result<Self, ConfigErrors> {
         let folder = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
         Self::read(Reader::new(text, folder), file_name, key)
     }
 
-    /// Of the fleet's settings, in which other keys stand, too.
+    /// Parses the cameras in the fleet settings, ignoring all other keys.
     ///
     /// # Errors
-    /// As [`Inventory::parse`].
+    /// Fails in the same cases as [`Inventory::parse`].
     pub fn of_settings(text: &str, key: &ClusterKey) -> Result<Self, ConfigErrors> {
         let (document, _) = toml::de::DeTable::parse_recoverable(text);
         let cameras: toml::de::DeTable<'_> =
@@ -188,21 +195,23 @@ impl Inventory {
         }
     }
 
-    /// Password files are those in `folder`, and no others: whoever writes Redis could send any file's content to a camera.
+    /// Parses the inventory from the Redis hash. Password files must be inside `directory`. Otherwise anyone who can
+    /// write to Redis could send any file's contents to a camera.
     ///
     /// # Errors
-    /// When there is none, or too much. What is wrong with single fields is in [`Inventory::problems`], with the "line" of none.
+    /// Fails if the hash is empty or too large. Errors in individual fields go into [`Inventory::problems`], without
+    /// line numbers.
     pub fn of_fields(fields: &CameraFields, folder: &Path, key: &ClusterKey) -> Result<Self, ConfigErrors> {
         let mut all = Entries::default();
         if fields.is_empty() {
             return Err(ConfigErrors::one(
                 "cameras",
-                "there is none; an emptied Redis lets go of no camera".to_owned(),
+                "the inventory in Redis is empty; the current cameras are kept in case Redis lost its data".to_owned(),
             ));
         }
         if is_too_much(fields) {
-            let most = format!("{MOST_CAMERAS} cameras and {} MiB are the most", LONGEST_INVENTORY >> 20);
-            return Err(ConfigErrors::one("cameras", format!("there are too many; {most}")));
+            let most = format!("the maximum is {MOST_CAMERAS} cameras and {} MiB", LONGEST_INVENTORY >> 20);
+            return Err(ConfigErrors::one("cameras", format!("the inventory is too large; {most}")));
         }
         for (name, json) in fields {
             let place = format!("camera {name:?}");
@@ -218,9 +227,9 @@ impl Inventory {
                     table.insert("name".to_owned(), name.clone().into());
                     toml::Table::from_iter([("camera".to_owned(), toml::Value::Array(vec![table.into()]))])
                 }
-                // serde's message repeats nothing of the text but the place.
+                // Report only the position, so that none of the text is repeated.
                 Err(error) => {
-                    let problem = format!("is no JSON object: line {} column {}", error.line(), error.column());
+                    let problem = format!("is not a JSON object: line {} column {}", error.line(), error.column());
                     leave_out(ConfigErrors::one("", format!("{place}: {problem}")).into_errors());
                     continue;
                 }
@@ -242,25 +251,25 @@ impl Inventory {
         Ok(Self::of(all, "cameras in Redis", key))
     }
 
-    /// Names of all entries, also of those that are left out: who pulls what goes by these.
+    /// Returns the names of all entries, including skipped ones. Placement is computed from these names.
     pub fn names(&self) -> impl Iterator<Item = &StreamName> {
         self.cameras.keys().chain(&self.wrong)
     }
 
-    /// What works, and is perhaps not what is meant.
+    /// Returns warnings about entries that are valid but may not be what the operator intended.
     pub fn notes(&self) -> impl Iterator<Item = String> {
         self.cameras.values().filter(|camera| camera.has_escapes()).map(|camera| {
-            let told = "its user or password has a %, as in a URL, and the camera is told it as it stands";
-            format!("camera {}: {told}; if %40 is to be an @, write @", camera.name)
+            let told = "the user or password looks percent-encoded, but is sent to the camera literally";
+            format!("camera {}: {told}; if %40 means @, write @", camera.name)
         })
     }
 
-    /// Whether what it says of this camera could not be read: one that is pulled already stays as it is.
+    /// Whether this camera's entry could not be read. Such a camera keeps running if it is already being pulled.
     pub fn is_unread(&self, name: &StreamName) -> bool {
         self.wrong.contains(name) || (self.has_nameless && !self.cameras.contains_key(name))
     }
 
-    /// The keys of a camera.
+    /// Returns the reference documentation of a camera's keys.
     pub fn reference() -> Reference {
         section::reference(|root| root.tables("camera").iter().for_each(|section| _ = camera(section)))
     }
@@ -285,7 +294,7 @@ impl Inventory {
     fn of(entries: Entries, file_name: &str, key: &ClusterKey) -> Self {
         let Entries { cameras, wrong, has_nameless, has_files, errors } = entries;
         let taken = cameras.values().map(|c| format!("{} {} {}\n", c.name, c.hash, c.single_connection));
-        // No name begins with an exclamation mark.
+        // A name cannot begin with an exclamation mark, so these lines cannot collide with valid entries.
         let left_out = wrong.iter().map(|name| format!("! {name}\n")).chain(has_nameless.then(|| "!\n".to_owned()));
         let all: String = taken.chain(left_out).collect();
         let problems = ConfigErrors::new(file_name, errors);
@@ -294,7 +303,7 @@ impl Inventory {
     }
 }
 
-/// What the entries of one text hold.
+/// The parsed entries of one inventory source.
 #[derive(Debug, Default)]
 struct Entries {
     cameras: BTreeMap<StreamName, Arc<Camera>>,
@@ -307,8 +316,8 @@ struct Entries {
 fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries {
     let sections = root.tables("camera");
     if sections.len() > MOST_CAMERAS {
-        root.refuse("camera", format!("stands {} times; {MOST_CAMERAS} cameras are the most", sections.len()));
-        // Their keys are not asked for, and so not named one by one.
+        root.refuse("camera", format!("appears {} times; the maximum is {MOST_CAMERAS} cameras", sections.len()));
+        // Ignore the entries, so that their keys are not each reported as unknown.
         sections.into_iter().for_each(Section::ignore);
         return Entries::default();
     }
@@ -319,16 +328,18 @@ fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries
         let noted = reader.noted();
         all.has_files |= section.has("password_file");
         let (name, camera) = camera(&section);
-        // Refused here and not by [`path_name`]: by its name it is placed, as agents do that still take it.
+        // This is checked here rather than in `path_name`, so that the name is still placed as it is by older agents
+        // that accept it.
         if name.as_ref().is_some_and(|name| name.as_str().contains('~')) {
-            section.refuse("name", "holds a ~, which MediaMTX takes in no name since 1.17; write - in its place");
+            section.refuse("name", "contains ~, which MediaMTX 1.17 and later do not allow in a name; use - instead");
         }
         let twice = name.as_ref().is_some_and(|name| !seen.insert(name.clone()));
         if twice {
             section
-                .refuse("name", "stands twice, and no entry of this name is taken; give every camera one of its own");
+                .refuse("name", "is used more than once, so all entries with this name are skipped; give each camera a \
+                 unique name");
         }
-        // Only then it is said which keys are not known.
+        // Dropping the section reports its unknown keys.
         drop(section);
         match (name, camera) {
             (Some(name), Some(camera)) if reader.noted() == noted => {
@@ -345,31 +356,32 @@ fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries
     all
 }
 
-/// An entry's name counts also where the rest is wrong.
+/// Parses one entry. The name is returned even if the rest of the entry is invalid.
 fn camera(section: &Section<'_>) -> (Option<StreamName>, Option<Camera>) {
     let name = section
-        .key("name", "The stream, and its path in MediaMTX: up to 256 of `A-Z a-z 0-9 . _ - /`, and unique.")
+        .key("name", "The unique name of the stream and of its path in MediaMTX. Up to 256 characters from `A-Z a-z 0-9 \
+         . _ - /`.")
         .required("site/cam1", path_name);
     (name.clone(), named_camera(section, name))
 }
 
 fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camera> {
     section.about(
-        "A camera that the fleet pulls. It stands in the fleet's settings or in an [inventory](cameras.md), \
-         never in `agent.toml`.",
+        "A camera that the fleet pulls. Define it in the fleet settings or in an [inventory](cameras.md), \
+         not in `agent.toml`.",
     );
     let url = section
         .key(
             "url",
-            "`rtsp://` or `rtsps://`, without a login. Write a `#` as `%23`, and a `%` that begins no escape as \
-             `%25`.",
+            "The camera's `rtsp://` or `rtsps://` URL, without credentials. Write `#` as `%23` and a \
+             literal `%` as `%25`.",
         )
         .required("rtsp://10.1.1.20:554/stream1", camera_url);
     let as_it_stands = |text: &str| Ok(text.to_owned());
     let user = section
-        .key("user", "For the camera, as it stands: nothing in it is an escape.")
+        .key("user", "The user name for the camera. It is sent literally, so do not percent-encode it.")
         .optional("viewer", as_it_stands);
-    let password = section.key("password", "The same; empty where the camera has none.").secret(
+    let password = section.key("password", "The password for the camera, also sent literally. Use an empty string if the camera has none.").secret(
         "password_file",
         "...",
         as_it_stands,
@@ -380,31 +392,33 @@ fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camer
             false if section.has("password") => ("password", "user"),
             false => ("password_file", "user"),
         };
-        section.refuse(here, format!("stands without {other}; write both or none (an empty one is \"\")"));
+        section.refuse(here, format!("is set without {other}; set both or neither (use \"\" for an empty value)"));
     }
     let transport =
-        section.key("transport", "`udp` for cameras that know nothing else.").choice(&[("tcp", "tcp"), ("udp", "udp")]);
+        section.key("transport", "The RTSP transport. Use `udp` only for cameras that do not support TCP.").choice(&[("tcp", "tcp"), ("udp", "udp")]);
     let fingerprint = section
-        .key("fingerprint", "SHA-256 of the certificate, for `rtsps://` with one that nobody vouches for.")
+        .key("fingerprint", "The SHA-256 fingerprint of the camera's certificate, for `rtsps://` with a self-signed certificate.")
         .optional("33949e05...", |text| {
             let fits = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
             if fits {
                 Ok(text.to_owned())
             } else {
-                Err("must be 64 hexadecimal digits, the SHA-256 of its certificate".into())
+                Err("must be the certificate's SHA-256 fingerprint, as 64 hexadecimal digits".into())
             }
         });
     let default = "as `pathDefaults`";
     let absolute_timestamp = section
-        .key("absolute_timestamp", "Take the camera's clock instead of the node's (`useAbsoluteTimestamp`).")
+        .key("absolute_timestamp", "Use the camera's clock instead of the node's (`useAbsoluteTimestamp`).")
         .otherwise(default)
         .optional_flag();
     let record = section
-        .key("record", "Whether its node records it. Workers lose what a crash costs them without.")
+        .key("record", "Whether the node records this camera. Without a recording, workers cannot recover frames missed \
+         during a crash.")
         .otherwise(default)
         .optional_flag();
     let single_connection = section
-        .key("single_connection", "The camera serves one connection at a time, and so moves with a gap.")
+        .key("single_connection", "Set this if the camera accepts only one connection at a time. Its stream then has a gap when it \
+         moves to another node.")
         .flag(false);
     Some(Camera {
         name: name?,
@@ -421,28 +435,28 @@ fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camer
     })
 }
 
-/// A stream's name that is a plain path in `mediamtx.yml` too, and no expression.
+/// Parses a stream name that is also a plain path in `mediamtx.yml`, rather than a regular expression or wildcard.
 ///
 /// # Errors
-/// Why it is not, in words.
+/// Returns a message that explains why the name is not allowed.
 pub fn path_name(text: &str) -> Result<StreamName, String> {
     let name: StreamName = parsed(text)?;
     let why = match text {
-        "all" | "all_others" => "it stands for every path there",
-        _ if text.starts_with('~') => "what begins with ~ is an expression there",
+        "all" | "all_others" => "MediaMTX reserves this name to match every path",
+        _ if text.starts_with('~') => "a name that begins with ~ is a regular expression",
         _ if text.starts_with('/') || text.ends_with('/') => "it begins or ends with a slash",
         _ if text.contains("//") => "it has two slashes in a row",
-        _ if text.split('/').any(|part| matches!(part, "." | "..")) => "a part of it is . or ..",
+        _ if text.split('/').any(|part| matches!(part, "." | "..")) => "it contains a . or .. segment",
         _ => return Ok(name),
     };
-    Err(format!("{text:?} cannot be a path of MediaMTX: {why}"))
+    Err(format!("{text:?} cannot be a path in MediaMTX: {why}"))
 }
 
-/// What [`Url`] leaves for MediaMTX to misread in a user or password: it encodes all but percent signs, since what it is given
-/// may be encoded already.
+/// Escapes a user or password for a MediaMTX source URL. [`Url`] encodes everything except percent signs, because it
+/// assumes that its input may already be encoded.
 ///
-/// MediaMTX 1.19.1 to 1.20 refuse a source with one of the two empty. Its placeholder for the query of the first reader is a
-/// text to that check, and is empty where it connects: a source that is not on demand has no first reader.
+/// MediaMTX 1.19.1 to 1.20 reject a source with an empty user or password. An empty value is therefore written as
+/// `$MTX_QUERY`. That placeholder passes the check, and expands to nothing for a source that is not on demand.
 fn in_source(text: &str) -> String {
     match text {
         "" => NO_QUERY.to_owned(),
@@ -452,28 +466,28 @@ fn in_source(text: &str) -> String {
 
 const NO_QUERY: &str = "$MTX_QUERY";
 
-/// For each percent sign, whether two hexadecimal digits follow.
+/// Returns, for each percent sign, whether two hexadecimal digits follow it.
 fn escapes(text: &str) -> impl Iterator<Item = bool> {
     let digits = |rest: &str| rest.len() >= 2 && rest.bytes().take(2).all(|byte| byte.is_ascii_hexdigit());
     text.split('%').skip(1).map(digits)
 }
 
-/// The text is not repeated in the error: it may hold a password.
+/// Parses a camera URL. Errors do not repeat the text, because it may contain a password.
 fn camera_url(text: &str) -> Result<Url, String> {
-    let wrong = || "is no camera's address; write rtsp://HOST:PORT/PATH, or rtsps://".to_owned();
+    let wrong = || "is not a valid camera URL; use rtsp://HOST:PORT/PATH or rtsps://HOST:PORT/PATH".to_owned();
     let url = Url::parse(text.trim()).map_err(|_| wrong())?;
     if !matches!(url.scheme(), "rtsp" | "rtsps") || url.host_str().is_none_or(str::is_empty) {
         return Err(wrong());
     }
     if url.fragment().is_some() {
-        return Err("holds a #, where an address ends; write %23 in its place".into());
+        return Err("contains #, which ends a URL; write %23 instead".into());
     }
-    // MediaMTX refuses the whole path for it.
+    // MediaMTX rejects a path whose source has an invalid escape.
     if escapes(url.path()).any(|is_escape| !is_escape) {
-        return Err("holds a % that begins no escape such as %20; write %25 in its place".into());
+        return Err("contains a % that is not part of an escape such as %20; write %25 instead".into());
     }
     if !url.username().is_empty() || url.password().is_some() {
-        return Err("holds credentials; write them as user and password, where they are kept out of all logs".into());
+        return Err("contains credentials; set user and password instead, which keeps them out of logs".into());
     }
     Ok(url)
 }

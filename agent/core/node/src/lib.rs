@@ -1,18 +1,20 @@
-//! The pure centre: `Node::apply(now, Event) -> Vec<Effect>`, a list of steps.
+//! The core of the agent: a state machine that turns each event into a list of effects (`Node::apply`). Adapters in
+//! other crates do all I/O. They deliver the events and perform the effects.
 //!
-//! One task owns the [`Node`]; nothing in it awaits, locks, or reads a clock. Each part owns its state and sees the rest by a
-//! [`View`]; what it wants of another is a value that `apply` hands over.
+//! One task owns the [`Node`], and nothing in this crate awaits, takes a lock or reads a clock. Each component owns its
+//! state and reads the rest through a [`View`]. Components send requests to each other as values, which `apply` passes
+//! on.
 //!
-//! | part | what a reader finds there |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`server`] | this MediaMTX as last looked at: who reads, what flows, which streams it has |
-//! | [`drain`] | this node's own way out of service and back: who wants that, and the five phases of crate `drain` |
-//! | [`cameras`] | which cameras are pulled here, and how they change hands |
-//! | [`sizing`] | who decides for this role, on what; plans; what is asked of the cloud |
-//! | [`machine`] | what this node's cloud means to do with its machine, and is answered |
-//! | [`health`] | what ails this node, what is tried against it, how available all were |
-//! | [`publishing`] | what the world hears of it |
-//! | [`verdict`] | whether all is well with the fleet, and if not, what helps |
+//! | [`server`] | The latest sample of the local MediaMTX: readers, traffic and streams |
+//! | [`drain`] | Starting, running and cancelling this node's drain |
+//! | [`cameras`] | Which cameras this node pulls, and their handover to other nodes |
+//! | [`sizing`] | Autoscaling: election, plans and cloud requests |
+//! | [`machine`] | Termination notices, standby and lifecycle hooks of this node's instance |
+//! | [`health`] | Health checks, MediaMTX restarts and availability history |
+//! | [`publishing`] | Reports to gossip, the registry and load balancers |
+//! | [`problems`] | The fleet's health summary: problems and their remedies |
 
 pub mod cameras;
 pub mod drain;
@@ -55,7 +57,7 @@ use sizing::cloud::Cloud;
 use verdict::Verdict;
 pub use view::View;
 
-/// Both kinds of time, taken together when an event arrived.
+/// The monotonic time and the wall-clock time at which an event arrived.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Now {
     pub mono: Mono,
@@ -66,7 +68,7 @@ pub struct Now {
 pub struct Node {
     settings: NodeSettings,
     started: Mono,
-    /// All nodes, this one as it tells of itself among them.
+    /// All known nodes, including this node's own gossip record.
     fleet: Fleet,
     server: Server,
     reaches_registry: bool,
@@ -74,7 +76,7 @@ pub struct Node {
     cameras: Cameras,
     sizing: Sizing,
     machine: OwnMachine,
-    /// `None`: no recording is to be kept.
+    /// Progress of uploading recordings to the archive. `None` if archiving is not configured.
     archived: Option<Archived>,
     health: Health,
     publishing: Publishing,
@@ -82,7 +84,7 @@ pub struct Node {
     out: Outbox,
 }
 
-/// What a part sees of the rest, while that part itself is changed.
+/// Builds a `View` from individual fields, so that the caller can still borrow one component mutably.
 macro_rules! view {
     ($node:ident, $now:expr) => {
         View {
@@ -98,8 +100,8 @@ macro_rules! view {
 }
 
 impl Node {
-    /// `saved` is what [`Effect::Persist`] wrote last; a drain in it goes on, a drained node stays out of service.
-    /// What cannot be read is as if it were not there (the caller has said so).
+    /// Creates the node. `saved` is the state that [`Effect::Persist`] wrote last: a saved drain resumes, and a drained
+    /// node stays out of service. If the saved state is unreadable, the caller reports that and passes `None`.
     pub fn start(mut settings: NodeSettings, saved: Option<Saved>, now: Now) -> (Self, Vec<Effect>) {
         let mut node = Self {
             started: now.mono,
@@ -127,14 +129,14 @@ impl Node {
         (node, effects)
     }
 
-    /// Goes on from the record of availability of before the start.
+    /// Continues the availability history that was saved before the agent restarted.
     #[must_use]
     pub fn with_availability(mut self, record: Option<Record>, now: Now) -> Self {
         self.health.availability = Availabilities::new(record, now.wall);
         self
     }
 
-    /// The one way in. Effects are to be carried out in their order.
+    /// Processes one event. The caller must perform the returned effects in order.
     pub fn apply(&mut self, now: Now, event: Event) -> Vec<Effect> {
         self.out.begin(now);
         let is_tick = matches!(event, Event::Tick);
@@ -158,7 +160,8 @@ impl Node {
         self.tell(now)
     }
 
-    /// What somebody waits for an answer to, and who fell silent.
+    /// Passes the event to the component that handles it. Returns the drain request that the event contains, if any,
+    /// and the peers that have just become suspect or dead.
     fn take_in(&mut self, now: Now, event: Event) -> (Option<Wish>, Vec<Change>) {
         let (mut ordered, mut changes) = (None, Vec::new());
         match event {
@@ -210,7 +213,7 @@ impl Node {
             Event::FencedWritten { number, answer } => self.sizing.fenced(now.mono, number, answer),
             Event::CloudAnswered { number, answer } => {
                 let kept = self.sizing.cloud.as_mut().and_then(|cloud| cloud.answered(now.mono, number, answer));
-                // Who fell silent by now is noticed at the next event.
+                // This skips the liveness update below. The next event catches up on it.
                 return (kept.map(|why| Wish::StayByCloud { why }), changes);
             }
             Event::CloudGoesOn { number } => {
@@ -260,7 +263,7 @@ impl Node {
         (ordered, changes)
     }
 
-    /// Goes on with other settings; a drain under way keeps its own.
+    /// Applies reloaded settings. A drain in progress keeps the settings that it started with.
     fn follow(&mut self, mut settings: NodeSettings) {
         self.sizing.follow(settings.orchestrator.take());
         self.sizing.election.set_candidate(settings.leadership.candidate);
@@ -278,12 +281,14 @@ impl Node {
         changes
     }
 
-    /// A report on another node's drain that came to this agent alone is passed on.
+    /// Handles a worker's report. If the report concerns another node's drain and arrived over HTTP, only this agent
+    /// has it, so it is forwarded to that node.
     fn worker_reported(&mut self, report: WorkerReport, via: Via) {
         if self.drain.worker_reported(&report) || self.cameras.worker_reported(&report) || via != Via::Http {
             return;
         }
-        // The worker may have heard of it before this node has. Its id is `NODE.TIME`, or `NODE.cameras.TIME`.
+        // The worker may learn of a drain before this node does, so also match on the drain ID, which is `NODE.TIME` or
+        // `NODE.cameras.TIME`.
         let node = report.drain().as_str().rsplit_once('.').map(|(node, _)| node.trim_end_matches(".cameras"));
         let concerns = |member: &&Member| {
             Some(member.peer.node.as_str()) == node
@@ -296,16 +301,18 @@ impl Node {
         }));
     }
 
-    /// What others than operators want of this node.
+    /// Collects the drain requests that do not come from an operator: from plans, from the cloud and from a
+    /// replacement.
     fn wishes(&mut self, now: Now) -> Vec<Wish> {
         let role = self.settings.facts.role;
         let is_kept = self.sizing.controls.is_protected() || self.sizing.controls.paused(role).is_some();
-        // Who reads here still gets frames, and is led over before this machine ends; recordings that are to be kept, too.
+        // A node that is being replaced drains first if it still delivers frames or has recordings to archive.
         let is_needed = self.health.serves() || self.unarchived() > 0;
         let is_replaced = !is_kept && is_needed && self.is_replaced();
         let ills = || self.health.report.ills.iter().map(|ill| ill.as_str()).collect::<Vec<_>>().join(", ");
-        let replaced = is_replaced.then(|| format!("another machine takes its place ({})", ills()));
-        // Where the fleet is sized another machine is launched first, and then a plan drains this one, unless it is protected from plans.
+        let replaced = is_replaced.then(|| format!("the instance is being replaced ({})", ills()));
+        // With autoscaling, the orchestrator launches a replacement first and then drains this node by plan. That does
+        // not work for a protected node, which must drain itself.
         let is_planned = self.sizing.grows(role) && !self.sizing.controls.is_protected();
         let makes_way = replaced.or_else(|| self.machine.makes_way(now.wall).filter(|_| !is_planned));
         let mut wishes = self.drain.wishes(view!(self, now), &self.sizing, makes_way);
@@ -315,13 +322,13 @@ impl Node {
             wishes.insert(0, Wish::GoOnByCloud { keep });
         }
         if self.drain.state == NodeState::Active && self.is_listed_as_ending() {
-            wishes.push(Wish::DrainByCloud { why: "the cloud ends its instance".to_owned(), left: None, keep: false });
+            wishes.push(Wish::DrainByCloud { why: "the cloud is terminating the instance".to_owned(), left: None, keep: false });
         }
         wishes.extend(self.machine.wish(view!(self, now), self.drain.is_kept_by_cloud()));
         wishes
     }
 
-    /// One rule for them all.
+    /// Handles each drain request, whatever its source.
     fn answer(&mut self, now: Now, wishes: impl IntoIterator<Item = Wish>) {
         for wish in wishes {
             let constraints = Constraints {
@@ -333,7 +340,7 @@ impl Node {
         }
     }
 
-    /// With what is seen now; a drained node turns away who comes.
+    /// Advances the drain with the current observation. A node that is already drained disconnects new clients instead.
     fn step_drain(&mut self, now: Now) {
         self.drain.give_up_waiting(now.mono, &mut self.out);
         self.publishing.balancers.follow(self.drain.state);
@@ -348,7 +355,8 @@ impl Node {
         }
     }
 
-    /// What becomes of machines: those of the fleet, where this node decides on them, and its own.
+    /// Issues cloud requests for this node's own instance and, if this node is the orchestrator, for the other
+    /// instances.
     fn carry_out(&mut self, now: Now) {
         let is_sized = self.sizing.grows(self.settings.facts.role);
         let when_drained = self.machine.when_drained(self.when_drained(), is_sized);
@@ -359,7 +367,7 @@ impl Node {
 
     fn is_listed_as_ending(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
-        // A list is older than what a cloud says to the machine itself.
+        // A notice that the cloud sends directly to the instance is more recent than an orchestrator's listing.
         !self.machine.is_told()
             && own.is_some_and(|own| self.health_reports().any(|report| report.ending.contains(own)))
     }
@@ -385,14 +393,16 @@ impl Node {
         }
     }
 
-    /// It asked for that, and an orchestrator has ordered it, who also ends it then.
+    /// Whether this node has asked to be replaced and an orchestrator has ordered the replacement. That orchestrator
+    /// also terminates the instance.
     fn is_replaced(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
         let names = |report: &HealthReport| report.replaced.iter().any(|replaced| Some(&replaced.instance) == own);
         self.health.report.hopeless && self.health_reports().any(names)
     }
 
-    /// Another node on this machine is not drained, or is to be kept: whoever leaves last ends it.
+    /// Whether another node on the same instance is protected or not yet drained. The last node to drain terminates the
+    /// instance.
     fn has_neighbour(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
         let is_kept = |member: &Member| member.peer.load.as_ref().is_some_and(|load| load.protected);
@@ -404,24 +414,25 @@ impl Node {
         self.archived.as_ref().map_or(0, |archived| archived.left)
     }
 
-    /// Of everybody, the dead ones' last words among them.
+    /// Returns the health reports of all nodes, including the last reports of dead nodes.
     fn health_reports(&self) -> impl Iterator<Item = &HealthReport> {
         self.fleet.everyone().filter_map(Member::health)
     }
 
-    /// Its machine ends unless somebody wants it kept, or ends it himself, or still serves there.
+    /// Decides whether this node terminates its instance after the drain. It does not if the instance must be kept, an
+    /// orchestrator will terminate it, or another node still runs on it.
     fn when_drained(&self) -> WhenDrained {
         let is_protected = self.sizing.controls.is_protected() && !self.drain.was_by_hand();
         let stays = is_protected || self.drain.keeps_machine() || self.is_replaced() || self.has_neighbour();
         if stays { WhenDrained::Stays } else { WhenDrained::Ends }
     }
 
-    /// A reader who came now would get frames.
+    /// Whether a reader that connects now would receive frames.
     fn serves(&self, now: Now) -> bool {
         self.server.health == ServerHealth::Up && self.readiness(now).is_ok()
     }
 
-    /// Whether all is well with the fleet, as far as this node knows.
+    /// Updates the fleet's health summary from what this node knows.
     fn judge(&mut self, now: Now) {
         let parts = Parts { drain: &self.drain, cameras: &self.cameras, sizing: &self.sizing, health: &self.health };
         let archive_fails = self.archived.as_ref().and_then(|archived| archived.why.as_deref());
@@ -429,7 +440,7 @@ impl Node {
         self.verdict.judge(view!(self, now), parts, &mut self.out);
     }
 
-    /// The world; gives back all that this turn wants done.
+    /// Publishes whatever has changed and returns all effects of the current event.
     fn tell(&mut self, now: Now) -> Vec<Effect> {
         let parts = Parts { drain: &self.drain, cameras: &self.cameras, sizing: &self.sizing, health: &self.health };
         self.publishing.tell(view!(self, now), parts, &mut self.out);
@@ -441,18 +452,19 @@ impl Node {
         view!(self, now)
     }
 
-    /// Whether this node is the orchestrator of its role now.
+    /// Whether this node is currently the orchestrator of its role.
     pub fn acts(&self, now: Mono) -> bool {
         self.sizing.acts(now)
     }
 
-    /// When the node wants the next [`Event::Tick`] at the latest; `None`: at its usual pace.
+    /// The latest time at which the node needs the next [`Event::Tick`]. `None` means that the regular tick interval is
+    /// enough.
     pub fn wake(&self) -> Option<Mono> {
         let parts = [self.sizing.election.wake(), self.sizing.next_decision(), self.publishing.wake()];
         parts.into_iter().flatten().min()
     }
 
-    /// The agent is about to stop: it gives back what another can take up at once.
+    /// Prepares for shutdown by releasing the orchestrator lease, so that another node can take over immediately.
     pub fn stop(&mut self, now: Now) -> Vec<Effect> {
         self.out.begin(now);
         self.sizing.resign(now.mono, &mut self.out);

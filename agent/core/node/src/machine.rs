@@ -1,4 +1,5 @@
-//! This node's own machine, as its cloud means it to go on: what the group's hooks are answered, and why the node has to leave.
+//! Tracks what the cloud plans to do with this node's instance. It turns termination notices and standby into drain
+//! requests, and responds to the scaling group's lifecycle hooks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,42 +14,44 @@ use super::effect::Effect;
 use super::outbox::Outbox;
 use super::{Node, View};
 
-/// A machine that is gone later than this is left as one that is replaced: when enough others serve.
+/// A termination that is further away than this is not urgent. The node then waits until enough other nodes are in
+/// service before it drains.
 const PRESSING: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub struct OwnMachine {
     pub lifecycle: Lifecycle,
-    /// The registry has others in service; `None` before it was read.
+    /// Whether the registry lists other nodes in service. `None` until the registry has been read.
     pub has_others: Option<bool>,
-    /// Somebody has put it in standby; `None`: its cloud says nothing of that.
+    /// Whether the instance is in standby. `None` if the cloud does not report that.
     pub is_in_standby: Option<bool>,
-    /// Until then load balancers that were told `drain` may send newcomers here.
+    /// Until this time, load balancers that have received `drain` may still send new clients here.
     pub newcomers_until: Option<Mono>,
 }
 
 impl OwnMachine {
-    /// Its cloud says itself what it means to do with it.
+    /// Whether the cloud reports lifecycle changes directly to this instance.
     pub const fn is_told(&self) -> bool {
         self.is_in_standby.is_some()
     }
 
-    /// It ends soon, whatever the fleet wants.
+    /// Whether the instance has received a termination notice.
     pub const fn is_leaving(&self) -> bool {
         self.lifecycle.farewell().is_some()
     }
 
-    /// Why it is to go, while there is time to wait until enough others serve.
+    /// Returns the reason for a termination that leaves enough time to wait for other nodes.
     pub fn makes_way(&self, wall: UnixMillis) -> Option<String> {
         let farewell = self.lifecycle.farewell().filter(|farewell| !farewell.by_group)?;
         farewell.by.is_none_or(|by| by.since(wall) > PRESSING).then(|| farewell.why.clone())
     }
 
-    /// `is_kept`: this node leaves service, or has left it, since its cloud wants the machine kept and out of use.
+    /// Returns the drain request that follows from the instance's state, if any. `is_kept` means that the node is
+    /// draining or drained because the instance was put in standby.
     pub fn wish(&mut self, view: View<'_>, is_kept: bool) -> Option<Wish> {
         match self.is_in_standby {
             Some(true) if view.state == NodeState::Active => {
-                let why = "its instance was put in standby".to_owned();
+                let why = "the instance was put in standby".to_owned();
                 return Some(Wish::DrainByCloud { why, left: None, keep: true });
             }
             Some(false) if is_kept && !self.is_leaving() => return Some(Wish::StayByOperator { ticket: None }),
@@ -61,20 +64,22 @@ impl OwnMachine {
         Some(Wish::DrainByCloud { why, left, keep: false })
     }
 
-    /// `usual`: what becomes of it where the cloud has no wish of its own. `is_sized`: an orchestrator has another launched where
-    /// the load asks for it.
+    /// Decides what happens to the instance after a drain. `usual` applies if there is no termination notice.
+    /// `is_sized` means that an orchestrator launches new instances as the load requires.
     pub fn when_drained(&self, usual: WhenDrained, is_sized: bool) -> WhenDrained {
         match self.lifecycle.farewell() {
             Some(farewell) if farewell.by_group => WhenDrained::Stays,
-            // The load has not fallen: another is to come, and a group at its least lets this one go for it.
+            // The load has not dropped, so a replacement is needed. A group at its minimum size also allows termination
+            // only with a replacement.
             Some(_) if usual == WhenDrained::Ends && !is_sized => WhenDrained::IsReplaced,
             _ => usual,
         }
     }
 
-    /// After the drain's step: its end is heard at once. `serves`: readers could come.
+    /// Responds to lifecycle hooks. Call this after the drain step, so that the end of a drain is reported immediately.
+    /// `serves` means that the node is ready for clients.
     pub fn turn(&mut self, view: View<'_>, serves: bool, out: &mut Outbox) {
-        // The first node of a fleet has nobody to hear.
+        // The first node of a fleet has no peers to wait for.
         let is_first = self.has_others == Some(false) || !view.settings.has_registry;
         let standing = Standing {
             state: view.state,
@@ -86,12 +91,13 @@ impl OwnMachine {
 }
 
 impl Node {
-    /// The others' machines, of those that are heard.
+    /// Returns the instances of all live peers.
     pub fn live_instances(&self) -> BTreeSet<InstanceId> {
         self.fleet.others_alive().filter_map(Member::instance).cloned().collect()
     }
 
-    /// Machines that other orchestrators had ended, also dead ones, but for those whose agents may live.
+    /// Returns the instances that other orchestrators, alive or dead, have replaced. Instances whose agents may still
+    /// be running are excluded.
     pub fn replaced_instances(&self) -> BTreeSet<InstanceId> {
         let may_live = self.fleet.everyone().filter(|member| member.liveness != Liveness::Dead);
         let spoken_for: BTreeSet<_> = may_live.filter_map(Member::instance).collect();
@@ -100,8 +106,8 @@ impl Node {
         replaced.filter(|instance| !spoken_for.contains(instance)).cloned().collect()
     }
 
-    /// Of a node that is ill in a way that no check of its port shows: whether newcomers are to come here all the same, since no other
-    /// is well. `None`: it is not ill so.
+    /// For a node with a fault that a port check cannot detect, returns whether it should get new clients anyway
+    /// because no other node is in service. Returns `None` if the node has no such fault.
     pub fn is_needed_though_ill(&self) -> Option<bool> {
         let is_unseen = self.health.report.ills.iter().any(|ill| matches!(ill, Ill::Streams | Ill::Disk));
         is_unseen.then(|| self.fleet.others_serving(self.settings.facts.role).next().is_none())

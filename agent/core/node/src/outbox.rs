@@ -1,4 +1,5 @@
-//! What one turn wants done, in the order in which it is to be done.
+//! Collects the effects of one event, in the order in which they must be performed. It also assigns IDs to the events
+//! that the node announces.
 
 use mtxfleet_wire::{EventId, EventKind, FleetEvent, NodeId, SCHEMA, UnixMillis};
 
@@ -19,7 +20,7 @@ impl Outbox {
         Self { node, started, events: 0, wall: UnixMillis(0), effects: Vec::new() }
     }
 
-    /// A turn begins; the last one's effects were taken.
+    /// Starts collecting for a new event. The previous event's effects must have been taken.
     pub(super) const fn begin(&mut self, now: Now) {
         self.wall = now.wall;
     }
@@ -32,12 +33,12 @@ impl Outbox {
         self.effects.push(effect);
     }
 
-    /// Before all else of this turn.
+    /// Adds an effect ahead of all effects collected so far.
     pub fn push_first(&mut self, effect: Effect) {
         self.effects.insert(0, effect);
     }
 
-    /// To the whole fleet, and outside.
+    /// Announces an event about this node to the fleet and to external subscribers.
     pub fn announce(&mut self, what: EventKind) {
         self.announce_of(self.node.clone(), what);
     }
@@ -47,17 +48,17 @@ impl Outbox {
         self.push(Effect::Announce(event));
     }
 
-    /// To those who listen to this agent: what `node` announced itself.
+    /// Repeats an event that `node` announced, for this agent's own subscribers only.
     pub fn echo(&mut self, node: NodeId, what: EventKind) {
         let event = self.event(node, what);
         self.push(Effect::Echo(event));
     }
 
-    /// Ids are made of the node, its start and a count, so that no randomness is needed.
+    /// Builds an event. Its ID consists of the node ID, the start time and a counter, so that no randomness is needed.
     fn event(&mut self, node: NodeId, what: EventKind) -> FleetEvent {
         self.events += 1;
         let id = EventId::new(format!("{}.{}.{}", self.node, self.started.0, self.events));
-        let id = id.expect("a node id, two numbers and two dots are a valid event id");
+        let id = id.expect("a node ID and two numbers joined by dots form a valid event ID");
         FleetEvent { schema: SCHEMA, id, at: self.wall, node, what }
     }
 }

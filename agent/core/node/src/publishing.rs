@@ -1,5 +1,5 @@
-//! What the world hears of this node: gossip, registry, load balancers, resolver, disk. Said when it changed, and the load once a
-//! second.
+//! Publishes this node's state to gossip, the registry, load balancers, the resolver and disk. State is published when
+//! it changes, and the load report about once per second.
 
 pub mod balancers;
 mod neighbours;
@@ -31,13 +31,14 @@ use neighbours::Neighbours;
 pub use neighbours::say_changes;
 use projection::Records;
 
-/// The load is said this often, also while the server is looked at more often.
+/// The interval between load reports. It also applies while MediaMTX is sampled more often.
 const LOAD_EVERY: Duration = Duration::from_millis(900);
 
-/// When somebody comes or goes it is said at once, and not more often than this: orchestrators count readers.
+/// The minimum delay before a changed client count is reported. Counts are reported early because orchestrators scale
+/// on them.
 const COUNTS_EVERY: Duration = Duration::from_millis(150);
 
-/// A path that MediaMTX lists still, or again, so long after it was to go is looked after once more.
+/// A removed path that MediaMTX still lists after this long is removed again.
 const REMOVED_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -47,13 +48,13 @@ pub struct Publishing {
     said: Said,
 }
 
-/// What was said last, so that only changes are said.
+/// The last published value of each item, used to publish only changes.
 #[derive(Debug, Default)]
 struct Said {
     tls: mtxfleet_wire::NodeTls,
     load_at: Option<Mono>,
     standing: Option<(NodeState, bool, Option<String>)>,
-    /// Who came or went since then is said at this time, whatever else happens.
+    /// When a pending change in the client counts must be published.
     counts_at: Option<Mono>,
     counts: [Option<u32>; 3],
     streams: Option<Arc<[StreamReport]>>,
@@ -62,13 +63,13 @@ struct Said {
     plan: Option<Option<PlanId>>,
     word: Option<BalancerWord>,
     served_zones: BTreeSet<String>,
-    /// The version of the fleet that these are of.
+    /// The fleet version that `served_zones` was computed from.
     served_at: u64,
     records: Option<Records>,
     owners: Option<Vec<(StreamName, StreamOwner)>>,
-    /// The version of the fleet that these are of.
+    /// The fleet version that `owners` was computed from.
     owners_at: Option<u64>,
-    /// And the certificate that MediaMTX trusted then.
+    /// The certificate fingerprint that MediaMTX trusted when `owners` was computed.
     trusts: String,
     warm: Option<Vec<StreamName>>,
     released: Option<Vec<StreamName>>,
@@ -78,7 +79,8 @@ struct Said {
     pace: Option<Pace>,
 }
 
-/// Another ingestion node drains: where its cameras come is to be known at once, since all who watch them wait for that.
+/// Whether another ingestion node is handing over its cameras. Their arrival here must be detected quickly, because
+/// their viewers are waiting.
 fn cameras_may_come(view: View<'_>) -> bool {
     let hands_over =
         |member: &Member| member.peer.drain.as_ref().is_some_and(|drain| drain.phase <= Phase::WorkerMigration);
@@ -86,7 +88,7 @@ fn cameras_may_come(view: View<'_>) -> bool {
         && view.fleet.others_alive().any(|member| member.is_of(Role::Ingestion) && hands_over(member))
 }
 
-/// Parts of the node that the world hears of, and by which the verdict judges.
+/// The node's components that publishing and problem detection read.
 #[derive(Debug, Clone, Copy)]
 pub struct Parts<'a> {
     pub drain: &'a OwnDrain,
@@ -96,14 +98,15 @@ pub struct Parts<'a> {
 }
 
 impl Publishing {
-    /// When the node has something to say that waits.
+    /// When a delayed report is due, if there is one.
     pub(super) const fn wake(&self) -> Option<Mono> {
         self.said.counts_at
     }
 
-    /// At the end of each turn, with this node's record made anew.
+    /// Publishes everything that has changed. Called at the end of each event, after this node's record has been
+    /// refreshed.
     pub(super) fn tell(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
-        // Persist, then act: whatever this turn decided is on disk before any of it is done.
+        // Persist first, so that every decision is on disk before it takes effect.
         let saved = of.drain.saved();
         if is_news(&mut self.said.saved, &saved) {
             out.push_first(Effect::Persist(saved));
@@ -133,10 +136,10 @@ impl Publishing {
         self.tell_server(view, of, out);
     }
 
-    /// By gossip.
+    /// Publishes changed reports by gossip.
     fn tell_members(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let me = &view.fleet.me().peer;
-        // First: who hears of a stream is not to read it in clear for a moment.
+        // Publish TLS support first, so that a peer never learns of a stream and reads it unencrypted.
         if let Some(facts) = me.facts.as_ref().filter(|facts| facts.tls != self.said.tls) {
             self.said.tls.clone_from(&facts.tls);
             out.push(Effect::Publish(OwnReport::Facts(Box::new(facts.clone()))));
@@ -144,14 +147,14 @@ impl Publishing {
         if is_news(&mut self.said.drain, &me.drain) {
             out.push(Effect::Publish(OwnReport::Drain(me.drain.clone())));
         }
-        // An orchestrator that was started again, and that nobody could follow meanwhile, would else know of no drain, and put
-        // this node back.
+        // Gossip the plan that started this drain. Otherwise an orchestrator that restarted without a successor would
+        // not know the plan, and would cancel the drain.
         let obeyed = of.sizing.plans.obeyed(view.role(), &of.sizing.election);
         let plan = obeyed.filter(|_| of.drain.is_by_plan());
         if self.said.plan.replace(plan.map(|plan| plan.id)).flatten() != plan.map(|plan| plan.id) {
             out.push(Effect::Publish(OwnReport::Obeyed(plan.cloned())));
         }
-        // Before the streams: whoever hears of a stream's new reader has heard then how many there are.
+        // Publish the load before the streams, so that a peer that sees a new reader already has the new count.
         self.tell_load(view, of, out);
         if is_news(&mut self.said.moves, &me.moves) {
             out.push(Effect::Publish(OwnReport::Moves(me.moves.clone())));
@@ -170,7 +173,7 @@ impl Publishing {
     fn tell_load(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let (now, said) = (view.now.mono, &mut self.said);
         let Some(load) = &view.fleet.me().peer.load else { return };
-        // What an orchestrator is about to act on is said at once.
+        // Changes that an orchestrator acts on are published immediately.
         let standing = (load.state, load.protected, load.declines.clone());
         let since = said.load_at.map(|said| now.since(said));
         let due = since.is_none_or(|since| since >= LOAD_EVERY) || said.standing.as_ref() != Some(&standing);
@@ -181,10 +184,11 @@ impl Publishing {
             return;
         }
         said.counts = counts;
-        // The pace of all the rest is that of the last time it was due.
+        // A report sent early for changed counts does not reset the regular interval.
         if due {
             (said.load_at, said.standing) = (Some(now), Some(standing));
-            // Whoever orchestrates, and the first live node where nobody does (or has not heard yet that one does).
+            // The orchestrator reports dead nodes. So does the live node with the lowest ID, in case there is no
+            // orchestrator.
             let speaks = of.sizing.acts(now) || view.fleet.speaks_for_the_dead();
             let projection = projection::make(view, &mut said.records, speaks);
             out.push(Effect::Project(Box::new(projection)));
@@ -193,7 +197,7 @@ impl Publishing {
     }
 
     fn tell_resolver(&mut self, view: View<'_>, out: &mut Outbox) {
-        // Only gossip tells who owns what, and most events bring none.
+        // Ownership changes only through gossip, so most events need no recomputation.
         let (version, trusts) = (view.fleet.version(), &view.server.own_file.trusts);
         if self.said.owners_at.replace(version) == Some(version) && self.said.trusts == *trusts {
             return;
@@ -215,13 +219,13 @@ impl Publishing {
         }
     }
 
-    /// What MediaMTX here is to have open, and what it must not have.
+    /// Publishes which streams the local MediaMTX must keep open and which paths it must remove.
     fn tell_server(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let warm = neighbours::wanted_warm(view, &of.health.probing.streams);
         if is_news(&mut self.said.warm, &warm) {
             out.push(Effect::KeepWarm(warm));
         }
-        // Cameras of the inventory are let go of by whoever added them.
+        // Paths from the inventory are removed by the `cameras` module instead.
         let mut released = of.drain.released();
         released.retain(|stream| !of.cameras.manages(stream));
         let now = view.now.mono;

@@ -1,6 +1,5 @@
-//! This node's MediaMTX and its machine, as they were last looked at: who reads here, what flows, and which streams it has.
-//!
-//! The others read it; only a look changes it.
+//! The state of the local MediaMTX and its machine according to the latest samples: readers, traffic and streams. Other
+//! components only read this state. It changes only when a new sample arrives.
 
 pub mod claims;
 mod own_file;
@@ -28,37 +27,37 @@ use traffic::Traffic;
 #[derive(Debug, Default)]
 pub struct Server {
     pub health: ServerHealth,
-    /// Since when it is not up; `None` while it is.
+    /// When MediaMTX stopped being healthy. `None` while it is healthy.
     pub ill_since: Option<Mono>,
-    /// When it was looked at; `None` when that was before an illness, and says nothing of now.
+    /// When the current sample was taken. `None` if the latest attempt failed, because older data is then unreliable.
     pub looked: Option<Mono>,
-    /// In order of their names.
+    /// MediaMTX's paths, sorted by name.
     pub paths: Vec<PathSample>,
     pub readers: Readers,
     pub traffic: Traffic,
-    /// What gossip, registry and HTTP say of the streams here, made once a look; in order of their names.
+    /// The stream reports for gossip, the registry and the HTTP API, sorted by name. They are built once per sample.
     pub streams: Arc<[StreamReport]>,
     pub carried: Carried,
     pub last_new_session: Option<Mono>,
     pub machine: MachineSample,
-    /// What does not go with a fleet in its configuration.
+    /// Warnings about MediaMTX settings that do not work in a fleet.
     pub notes: Vec<String>,
-    /// As last seen, also while it is away.
+    /// MediaMTX's configuration as last seen. It is kept while MediaMTX is down.
     pub own_file: Arc<OwnFile>,
     pub refused: refused::Refused,
-    /// When each was first seen.
+    /// When each session was first seen.
     sessions: BTreeMap<String, Mono>,
     claims: Claims,
 }
 
-/// What it has to carry, counted once a look: this node's record is made anew at every event.
+/// The node's load. It is computed once per sample, because the node's record is rebuilt for every event.
 #[derive(Debug, Default)]
 pub struct Carried {
-    /// Streams owned that are ready.
+    /// The number of owned streams that are ready.
     pub cameras: u32,
     pub workers: u32,
     pub players: players::Counted,
-    /// Bits per second that come in; on an ingestion node without the share of cameras that another has by now.
+    /// The inbound bit rate. On an ingestion node, this excludes cameras that another node has taken over.
     pub inbound: Option<Bitrate>,
 }
 
@@ -67,7 +66,7 @@ impl Server {
         Self { ill_since: Some(now), ..Self::default() }
     }
 
-    /// Takes a look in. `is_claimed`: not what another node has, or will have in a moment.
+    /// Applies a MediaMTX sample. `is_claimed` returns false for streams that another node owns or is about to own.
     pub fn see(
         &mut self,
         now: Mono,
@@ -91,7 +90,7 @@ impl Server {
             report.owned = is_claimed(&report.name);
         }
         self.claims.number(&mut streams, fleet);
-        // Most looks find what the last one found: whoever shares it need not compare.
+        // Most samples change nothing. Keep the same `Arc` then, so that users can compare pointers.
         if *self.streams != streams[..] {
             self.streams = streams.into();
         }
@@ -103,11 +102,11 @@ impl Server {
         self.carried = self.count(settings.facts.role, sample.at, fleet);
         if self.own_file != sample.own_file {
             self.notes = own_file::notes(settings, &sample.own_file);
-            self.notes.iter().for_each(|note| tracing::warn!(note, "MediaMTX's own configuration"));
+            self.notes.iter().for_each(|note| tracing::warn!(note, "MediaMTX's configuration needs attention"));
             self.own_file = sample.own_file;
         }
         (self.looked, self.paths) = (Some(sample.at), sample.paths);
-        // As MediaMTX lists them.
+        // MediaMTX normally lists paths in this order already.
         self.paths.sort_by(|a, b| a.name.cmp(&b.name));
         (self.health, self.ill_since) = (ServerHealth::Up, None);
     }
@@ -118,7 +117,8 @@ impl Server {
             ServerProblem::Odd(why) => ServerHealth::Odd(why),
         };
         self.ill_since.get_or_insert(now);
-        // What was there before is unknown now; unknown is not zero, so nobody may read it as "nobody is here".
+        // The server's state is now unknown. Clearing `sampled_at` stops the empty lists from being read as "no
+        // clients".
         (self.looked, self.paths, self.readers) = (None, Vec::new(), Readers::default());
         if !self.streams.is_empty() {
             self.streams = Arc::default();
@@ -147,7 +147,8 @@ impl Server {
         Some(&self.streams[at])
     }
 
-    /// Where its own RTSP port is to be asked whether it serves: another one than is `configured` where it speaks TLS only.
+    /// Returns the address for the local RTSP health check. This is `configured`, with the RTSPS port instead if
+    /// MediaMTX accepts only TLS.
     pub fn rtsp_at(&self, configured: &str) -> String {
         match (configured.rsplit_once(':'), self.own_file.tls_only_at) {
             (Some((host, _)), Some(port)) => format!("{host}:{port}"),
@@ -164,17 +165,17 @@ impl Server {
         self.path(stream.as_str()).is_some()
     }
 
-    /// Of MediaMTX, which wait until nobody is connected.
+    /// Returns the number of MediaMTX settings that are pending until no client is connected.
     pub fn waiting_settings(&self) -> u32 {
         u32::try_from(self.own_file.word.waiting.len()).unwrap_or(u32::MAX)
     }
 
-    /// Whether this setting of MediaMTX is one of them.
+    /// Whether this MediaMTX setting is pending until no client is connected.
     pub fn waits_for(&self, setting: &str) -> bool {
         self.own_file.word.waiting.iter().any(|waiting| waiting == setting)
     }
 
-    /// By its own file it connects to this path's source only while somebody reads it.
+    /// Whether MediaMTX is configured to connect to this path's source only while the path has readers.
     pub fn is_on_demand(&self, path: &str) -> bool {
         self.own_file.on_demand.iter().any(|on_demand| on_demand == path)
     }
@@ -196,7 +197,7 @@ impl Server {
         Some(Bitrate((inbound.0 as f64 * ours as f64 / (ours + theirs) as f64) as u64))
     }
 
-    /// Streams that come from their cameras here.
+    /// Returns the streams that this node receives directly from cameras.
     pub fn cameras(&self) -> Vec<ObservedCamera> {
         self.paths.iter().filter_map(|path| self.camera(path)).collect()
     }

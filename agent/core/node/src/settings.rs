@@ -1,4 +1,5 @@
-//! What configuration says of this node, as far as the centre has to know it.
+//! The configuration that the node's state machine needs. The agent builds it from its configuration file and the fleet
+//! settings.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,49 +22,50 @@ use super::verdict::own::Expected;
 pub struct NodeSettings {
     pub id: NodeId,
     pub facts: NodeFacts,
-    /// Outbound bits per second it is meant to carry at most.
+    /// The maximum outbound bit rate that the node should carry.
     pub capacity: Bitrate,
-    /// So many cameras or readers are one node's, with orchestrators or without.
+    /// The number of cameras or readers at which a node is full. This applies with or without autoscaling.
     pub full_at: (Metric, f64),
-    /// Nodes of this role that must stay in service when one is drained.
+    /// The number of nodes of this role that must stay in service during a drain.
     pub minimum: u32,
     pub anonymous_rtsp: AnonymousRtsp,
-    /// With less than this on the recordings' disk the node takes nothing new; bytes.
+    /// The minimum free bytes on the recording disk. Below this, the node takes no new connections.
     pub min_disk_free: u64,
-    /// Whether a registry is configured; without one a drain is admitted by what gossip says.
+    /// Whether a registry is configured. Without one, drains are admitted based on gossip.
     pub has_registry: bool,
     pub drain: mtxfleet_drain::DrainSettings,
-    /// MediaMTX is to record, on an ingestion node.
+    /// Whether MediaMTX should record. This applies only to ingestion nodes.
     pub records: bool,
-    /// Where this agent reads its recordings; `None`: it asks MediaMTX for them.
+    /// The directory from which this agent reads recordings. If `None`, it fetches them from MediaMTX.
     pub recording_dir: Option<PathBuf>,
-    /// Recordings are to be in the archive before this machine ends.
+    /// Whether recordings must be uploaded to the archive before the instance is terminated.
     pub archives: bool,
-    /// The agent ends when a drain has.
+    /// Whether the agent exits when a drain completes.
     pub exit_when_drained: bool,
-    /// A peer that is silent for so long is dead.
+    /// A peer that is silent for this long is considered dead.
     pub dead_after: Duration,
     pub leadership: LeadershipSettings,
-    /// `None`: no inventory is configured, and no camera is pulled.
+    /// The settings for pulled cameras. `None` if no inventory is configured.
     pub cameras: Option<CameraSettings>,
-    /// With the policy of this node's role; `None`: the fleet only reports and drains.
+    /// The orchestrator with the scaling policy of this node's role. `None` disables autoscaling.
     pub orchestrator: Option<Orchestrator>,
-    /// What was on disk at start.
+    /// The operator controls loaded from disk at startup.
     pub controls: SavedControls,
-    /// `None`: no cloud, the fleet neither grows nor ends machines.
+    /// The cloud settings. If `None`, the fleet does not launch or terminate instances.
     pub cloud: Option<CloudSettings>,
-    /// `host:port` at which the agent itself reaches its RTSP server.
+    /// The `host:port` at which the agent reaches the local RTSP server.
     pub own_rtsp: String,
     pub health: HealthSettings,
-    /// For a node that orchestrates a cloud.
+    /// The rules for replacing failed instances, used while this node is the orchestrator.
     pub replace: ReplaceSettings,
     pub expected: Expected,
-    /// Where users of `[access]` may come from, but for the load balancers that it names.
+    /// The networks that `[access]` users may connect from, excluding the load balancers that it lists.
     pub client_networks: Vec<Network>,
 }
 
 impl NodeSettings {
-    /// The same for a node that ran with `before`: who it is stays.
+    /// Returns these reloaded settings with the node's identity taken from `before`, because a reload cannot change
+    /// that.
     #[must_use]
     pub fn after(self, before: &Self) -> Self {
         let (id, facts) = (before.id.clone(), NodeFacts { tls: self.facts.tls.clone(), ..before.facts.clone() });

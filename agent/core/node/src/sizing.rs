@@ -1,12 +1,13 @@
-//! How large this node's cluster is to be, while this node is the orchestrator of its role.
+//! Autoscaling. While this node is the orchestrator of its role, this module decides how many nodes the role needs and
+//! which ones to drain.
 //!
 //! ```text
 //!  gather            decide                   plan                publish            carry out
-//!  everyone() ------> Orchestrator::steer --> how many, who --+--> gossip ---------> each node its own drain (node/drain)
-//!  what launches --+                                          +--> decision log
-//!                                                             +--> cloud: how many --> machines launched, ended
+//!  everyone() ------> Orchestrator::steer --> size, drains ---+--> gossip ---------> each node drains itself
+//!  launching ------+                                          +--> decision log
+//!                                                             +--> cloud: size ----> instances launched or terminated
 //! ```
-//! It names nodes and sizes and touches neither.
+//! The orchestrator only publishes a plan and a target size. It sends no commands to other nodes.
 
 pub mod cloud;
 pub mod controls;
@@ -40,56 +41,58 @@ use fenced::FencedWrites;
 use plans::Plans;
 use renewing::Renewing;
 
-/// While nothing happens. What is counted is decided on as it changes, and a window as it ends.
+/// The interval between decisions while nothing changes. A changed count or the end of a policy window triggers a
+/// decision sooner.
 const STEER_EVERY: Duration = Duration::from_millis(500);
 
-/// However much changes, decisions are so far apart.
+/// The minimum interval between decisions.
 const STEER_AT_MOST_EVERY: Duration = Duration::from_millis(100);
 
-/// An agent that has just started has not heard of the whole fleet yet, and says nothing of it for so long. A round of
-/// gossip takes 200 ms, a node of which nothing is heard is a suspect before this is over.
+/// No decisions are made for this long after startup, because the agent does not know the whole fleet yet. A gossip
+/// round takes 200 ms, and a silent node becomes suspect within this time.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
-/// Of what is only considered, and so never becomes a plan.
+/// A placeholder token for decisions that are only evaluated and never become a plan.
 const NO_TERM: Token = Token { epoch: 0, run: RunId(0) };
 
 #[derive(Debug)]
 pub struct Sizing {
     pub election: Election,
-    /// What the others were told of it last.
+    /// The election report that was last gossiped.
     said_terms: Option<TermsReport>,
     pub controls: Controls,
     pub plans: Plans,
-    /// `None`: no cloud, the fleet neither grows nor ends machines.
+    /// The cloud state. If `None`, the fleet does not launch or terminate instances.
     pub cloud: Option<Cloud>,
-    /// `None`: this fleet only reports and drains.
+    /// The scaling engine. `None` if autoscaling is disabled.
     orchestrator: Option<Orchestrator>,
     last: Option<LastDecision>,
     pub log: DecisionLog,
 }
 
-/// When this node decided last, on what, and when at the latest it decides again.
+/// The time and inputs of this node's last decision, and when the next is due.
 #[derive(Debug)]
 struct LastDecision {
     at: Mono,
     nodes: Vec<NodeView>,
     next: Mono,
-    /// What was known when nodes were gathered last, for that decision or since.
+    /// The input versions when the nodes were last gathered, which may be after the decision.
     known: InputVersions,
 }
 
-/// Where what is counted comes from. Most events bring nothing new of it, and then there is nothing to gather.
+/// The versions of a decision's inputs. Most events change none of them, and the nodes then need not be gathered again.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct InputVersions {
     fleet: u64,
-    /// This node's own server.
+    /// The time of the local MediaMTX sample.
     looked: Option<Mono>,
-    /// The cloud's: nothing is asked for on a decision that did not know it.
+    /// The version of the cloud's instance listing. Cloud requests are based only on decisions that saw the latest
+    /// listing.
     listing: Option<u64>,
 }
 
 impl Sizing {
-    /// Takes the orchestrator, and what was on disk, out of `settings`.
+    /// Creates the component, moving the orchestrator and the saved controls out of `settings`.
     pub fn new(settings: &mut NodeSettings) -> Self {
         let was_here = settings.leadership.terms != Terms::default();
         Self {
@@ -104,11 +107,11 @@ impl Sizing {
         }
     }
 
-    /// Decides by the policy of `new` from now on, or not at all. One that is as before changes nothing.
+    /// Switches to the policy of `new`, or disables autoscaling if it is `None`. An unchanged policy has no effect.
     pub fn follow(&mut self, new: Option<Orchestrator>) {
         match (&mut self.orchestrator, new) {
             (Some(running), Some(new)) if running.policy() == new.policy() => {}
-            // It was checked when it was read.
+            // The policy was validated when it was loaded.
             (Some(running), Some(new)) => _ = running.set_policy(new.policy().clone()),
             (running, new) => *running = new,
         }
@@ -118,17 +121,17 @@ impl Sizing {
         self.orchestrator.as_ref().is_some_and(|orchestrator| orchestrator.policy().dry_run)
     }
 
-    /// Whether the fleet has machines of a role launched by itself.
+    /// Whether the fleet launches instances of this role automatically.
     pub fn grows(&self, role: Role) -> bool {
         self.orchestrator.is_some() && !self.is_dry() && self.controls.paused(role).is_none()
     }
 
-    /// Whether this node is the orchestrator of its role now.
+    /// Whether this node is currently the orchestrator of its role.
     pub fn acts(&self, now: Mono) -> bool {
         matches!(self.election.duty(now), Duty::Acting { .. })
     }
 
-    /// With the tick: whether the servers of dead members go on.
+    /// Checks whether the MediaMTX servers of dead members are still running. Called on every tick.
     pub fn ask_silent(&mut self, view: View<'_>, out: &mut Outbox) {
         let Some(Cloud { silent, .. }) = &mut self.cloud else { return };
         match self.election.duty(view.now.mono) {
@@ -157,12 +160,13 @@ impl Sizing {
         }
     }
 
-    /// When a decision is due that no event brings.
+    /// When the next decision is due if no event triggers one sooner.
     pub fn next_decision(&self) -> Option<Mono> {
         self.last.as_ref().map(|last| last.next)
     }
 
-    /// Decides, when this node acts, and what is counted has changed or time has passed.
+    /// Makes a scaling decision if this node is the orchestrator and the inputs have changed or the interval has
+    /// passed.
     pub fn decide(&mut self, view: View<'_>, out: &mut Outbox) {
         self.plans.hear(view.fleet, &mut self.election);
         let now = view.now;
@@ -189,7 +193,7 @@ impl Sizing {
         self.orchestrator = Some(orchestrator);
     }
 
-    /// Gives back how long the decision holds while nothing changes.
+    /// Makes and publishes one decision. Returns how long it stays valid if nothing changes.
     fn decide_on(
         &mut self,
         nodes: &[NodeView],
@@ -229,7 +233,8 @@ impl Sizing {
         InputVersions { fleet: view.fleet.version(), looked: view.server.looked, listing }
     }
 
-    /// Time has passed, or there are other nodes, readers or cameras, or another listing: for these half a second is too long to wait.
+    /// Whether a decision is due. A change in the nodes, their clients or the cloud listing shortens the interval to
+    /// its minimum.
     fn is_due(&mut self, now: Mono, known: InputVersions, nodes: &[NodeView]) -> bool {
         let Some(last) = &mut self.last else { return true };
         let before = std::mem::replace(&mut last.known, known);
@@ -250,7 +255,7 @@ impl Sizing {
         }
     }
 
-    /// The cluster as the engine counts it. `has_term`: a plan can be made.
+    /// Builds the scaling engine's view of this role's nodes. `has_term` means that this node may publish a plan.
     fn gather(
         &self,
         view: View<'_>,
@@ -263,7 +268,7 @@ impl Sizing {
         let is_split = looks_split(of_role().filter(|member| member.is_missed()).count(), of_role().count());
         let cloud = self.cloud.as_ref();
         let mut nodes = orchestrator.nodes(of_role().map(|member| match cloud {
-            // They may carry what is not seen.
+            // In a network partition, the missing nodes may still carry load.
             _ if is_split && member.is_missed() => Assessed { member, liveness: Liveness::Suspect, is_fresh: false },
             Some(cloud) => cloud.silent.judge(now, member),
             None => Assessed::new(member, now),
@@ -272,10 +277,10 @@ impl Sizing {
             let launched = cloud.zip(view.fleet.get(&node.node).and_then(Member::instance));
             let is_protected = launched.is_some_and(|(cloud, instance)| cloud.growing.protects(instance));
             node.orchestrating = node.node == view.settings.id;
-            // Who would not be let go is not drained.
+            // Do not drain a node that the cloud would refuse to terminate.
             node.protected |= launched.is_some_and(|(cloud, instance)| cloud.keeps(now, instance));
             node.outdated = renewing.left.contains(&node.node) && !is_protected;
-            // Only a plan puts a node back into service.
+            // Only a plan can cancel a drain.
             if let Condition::Draining { cancellable } = &mut node.condition {
                 *cancellable &= has_term;
             }
@@ -284,7 +289,7 @@ impl Sizing {
         nodes
     }
 
-    /// What the decision's own reasons do not say.
+    /// Returns the explanations to log in addition to the engine's own reasons.
     fn notes(&self, view: View<'_>, steered: &Steered, renewing: &Renewing<'_>) -> Vec<Note> {
         let of_cloud = self.cloud.iter().flat_map(|cloud| cloud.notes(view, steered));
         of_cloud.chain(cut_off_nodes(view)).chain(renewing.notes()).collect()
@@ -298,7 +303,7 @@ impl Sizing {
         if let Some((news, token)) = news.zip(made.token)
             && let Ok(decision) = serde_json::to_string(news)
         {
-            // What Redis does not take is still in gossip and in memory.
+            // If this write fails, the decision is still available in gossip and in memory.
             let (number, role) = (None, made.role);
             out.push(Effect::WriteFenced(FencedWrites { number, role, token, decision: Some(decision) }));
         }
@@ -311,10 +316,10 @@ impl Sizing {
         }
     }
 
-    /// After this node's own drain had its step: who leads, and what is asked of the cloud.
+    /// Advances the election and issues cloud requests. Call this after the node's own drain step.
     pub fn carry_out(&mut self, view: View<'_>, when_drained: WhenDrained, out: &mut Outbox) {
         self.elect(view.now.mono, view.state, out);
-        // One that has just started has not heard who else is on its machine.
+        // A newly started node does not know yet whether another node shares its instance.
         let stays = self.is_dry() || view.uptime() < SETTLED_AFTER;
         let may = Permission {
             duty: self.election.duty(view.now.mono),
@@ -328,7 +333,8 @@ impl Sizing {
     }
 }
 
-/// Nodes that are to serve or to launch: a number to reach, never one to add. `None` where a decision is only recorded.
+/// Returns the target number of serving and launching nodes. This is an absolute size, not an increment. Returns `None`
+/// if the decision is only logged.
 fn size_for_cloud(effect: DecisionEffect, steered: &Steered, orchestrator: &Orchestrator) -> Option<u32> {
     match effect {
         DecisionEffect::DryRun | DecisionEffect::Paused => None,
@@ -340,7 +346,7 @@ fn size_for_cloud(effect: DecisionEffect, steered: &Steered, orchestrator: &Orch
     }
 }
 
-/// Nodes of this role that are well and that others do not reach.
+/// Returns a note for each healthy node of this role that other nodes cannot reach.
 fn cut_off_nodes(view: View<'_>) -> Vec<Note> {
     let cut_off = cut_off(view.fleet.everyone()).into_iter();
     let of_role = cut_off.filter(|(node, _)| view.fleet.get(node).is_some_and(|member| member.is_of(view.role())));

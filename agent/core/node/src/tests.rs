@@ -1,4 +1,5 @@
-//! The node driven by events alone, on virtual time.
+//! Tests a single node by feeding it events on virtual time. This file holds the shared helpers and the tests of the
+//! node's backend state.
 
 mod orchestrating;
 
@@ -68,7 +69,7 @@ pub(super) fn worker_session(leg: &str) -> SessionSample {
 }
 
 impl World {
-    /// As often as a balancer has to ask to be known for one.
+    /// Polls the node often enough to be recognised as a load balancer.
     pub(crate) fn is_polled(&mut self, word: BalancerWord) {
         for _ in 0..super::publishing::balancers::ASKS {
             self.apply(Event::BalancerPolled { who: "lb".into(), word });
@@ -82,7 +83,7 @@ impl World {
         })
     }
 
-    /// Ordered and admitted.
+    /// Creates a node whose drain has been requested and admitted.
     fn draining(role: Role) -> Self {
         let mut world = Self::serving(role);
         let effects = world.order(false);
@@ -110,7 +111,7 @@ fn ills(effects: &[Effect]) -> Option<Vec<mtxfleet_wire::Ill>> {
     })
 }
 
-/// But for what the verdict says, which has tests of its own.
+/// Returns the names of the announced events, except problem events, which have their own tests.
 fn announced(effects: &[Effect]) -> Vec<&'static str> {
     let name = |effect: &Effect| if let Effect::Announce(event) = effect { Some(event.what.name()) } else { None };
     effects.iter().filter_map(name).filter(|name| !name.starts_with("problem.")).collect()
@@ -123,11 +124,11 @@ fn word(effects: &[Effect]) -> Option<BalancerWord> {
 #[test]
 fn a_node_that_was_started_again_says_nothing_before_it_knows_how_its_server_is() {
     let (mut world, effects) = World::new(Role::Ingestion);
-    assert_eq!(word(&effects), None, "its MediaMTX may be well, with cameras whom `down` would cut");
+    assert_eq!(word(&effects), None, "MediaMTX may be healthy, and `down` would disconnect its cameras");
     assert_eq!(word(&world.look(&[])), Some(UP));
     let (mut world, _) = World::new(Role::Distribution);
-    assert_eq!(word(&world.look(&[])), None, "one look does not tell whether anything flows");
-    assert_eq!(word(&world.after(1_000).look(&[])), Some(UP), "and nobody else is heard yet");
+    assert_eq!(word(&world.look(&[])), None, "one sample does not show whether data flows");
+    assert_eq!(word(&world.after(1_000).look(&[])), Some(UP), "flowing data is enough, even without peers");
 }
 
 #[test]
@@ -135,7 +136,7 @@ fn a_node_that_joins_asks_for_nobody_before_its_server_knows_the_users() {
     let (mut world, _) = World::new(Role::Ingestion);
     let settings = |waits| Event::Settings(mtxfleet_wire::SettingsReport { waits, ..Default::default() });
     world.apply(settings(true));
-    assert_eq!(word(&world.look(&[])), None, "its camera stays");
+    assert_eq!(word(&world.look(&[])), None, "a node that has a camera keeps it");
     let empty = Event::Server(Ok(ServerSample { at: world.now.mono, ..ServerSample::default() }));
     assert_eq!(word(&world.apply(empty)), Some(BalancerWord::Down));
     assert_eq!(word(&world.apply(settings(false))), Some(UP));
@@ -146,13 +147,13 @@ fn a_server_that_is_away_is_a_state_and_its_figures_are_unknown_not_zero() {
     let mut world = World::serving(Role::Distribution);
     world.after(1_000).look(&[worker_session("a")]);
     let away = || Event::Server(Err(ServerProblem::Away("refused".into())));
-    assert_eq!(word(&world.after(1_000).apply(away())), None, "one look that fails takes nothing out");
+    assert_eq!(word(&world.after(1_000).apply(away())), None, "one failed sample does not take the node out");
     let effects = world.after(4_000).apply(away());
     assert_eq!(word(&effects), Some(BalancerWord::Down));
     let load = effects
         .iter()
         .find_map(|effect| if let Effect::Publish(OwnReport::Load(load)) = effect { Some(load) } else { None });
-    let load = load.expect("said");
+    let load = load.expect("a load report is published");
     assert_eq!((load.workers, load.cameras, load.outbound), (None, None, None));
     assert!(world.node.readiness(world.now).is_err());
     let back = word(&world.after(1_000).look(&[]));
@@ -167,15 +168,15 @@ fn a_node_whose_server_answers_oddly_is_taken_out_only_while_another_is_better_o
     assert_eq!(word(&world.after(4_000).apply(odd())), Some(BalancerWord::Down), "others serve");
     let as_odd = |name: &str| {
         let mut peer = peer(name, Role::Distribution);
-        peer.load.as_mut().expect("said").server = ServerHealth::Odd("401".into());
+        peer.load.as_mut().expect("the peer has a load report").server = ServerHealth::Odd("401".into());
         peer
     };
     let back = word(&world.apply(Event::Peers(vec![as_odd("b"), as_odd("c")])));
     assert_eq!(back, Some(UP));
-    assert!(world.node.readiness(world.now).is_err(), "and it is said");
+    assert!(world.node.readiness(world.now).is_err(), "readiness still reports the fault");
 }
 
-/// What a distribution node to which nothing flows says each second, while these are heard.
+/// Runs a node without traffic, with `peers` in its gossip. Returns the backend state change in each second.
 fn idle(world: &mut World, seconds: u64, heard: &[Peer]) -> Vec<Option<BalancerWord>> {
     let second = |_| {
         let at = world.after(1_000).now.mono;
@@ -195,12 +196,12 @@ fn a_distribution_node_that_is_cut_off_takes_nobody_alone_or_with_a_neighbour() 
         let (mut world, _) = World::new(Role::Distribution);
         let all = [owner.clone(), neighbour.clone()];
         assert_eq!(idle(&mut world, 30, &all).into_iter().flatten().collect::<Vec<_>>(), [UP]);
-        assert_eq!(idle(&mut world, 14, &heard), [None; 14], "it may be back in a moment");
+        assert_eq!(idle(&mut world, 14, &heard), [None; 14], "contact may return shortly");
         assert_eq!(idle(&mut world, 2, &heard).into_iter().flatten().collect::<Vec<_>>(), [BalancerWord::Down]);
-        assert!(world.node.readiness(world.now).expect_err("cut off")[0].contains("hears no ingestion node"));
+        assert!(world.node.readiness(world.now).expect_err("the node is isolated")[0].contains("no contact with any ingestion node"));
         assert_eq!(idle(&mut world, 1, &all), [Some(UP)]);
         assert_eq!(world.node.readiness(world.now), Ok(()));
-        // Whatever it hears: who reads here has frames.
+        // Flowing data makes the node `up`, even without contact to an owner.
         idle(&mut world, 30, &heard);
         world.look(&[]);
         assert_eq!(word(&world.after(1_000).look(&[])), Some(UP));
@@ -210,8 +211,8 @@ fn a_distribution_node_that_is_cut_off_takes_nobody_alone_or_with_a_neighbour() 
 #[test]
 fn a_distribution_node_that_never_heard_an_owner_serves_after_a_while_unless_its_key_is_wrong() {
     let (mut world, _) = World::new(Role::Distribution);
-    assert_eq!(idle(&mut world, 14, &[]), [None; 14], "what load balancers heard before holds");
-    assert_eq!(idle(&mut world, 1, &[]), [Some(UP)], "after a power cut somebody has to be the first");
+    assert_eq!(idle(&mut world, 14, &[]), [None; 14], "load balancers keep the previous state");
+    assert_eq!(idle(&mut world, 1, &[]), [Some(UP)], "after a power cut, some node must serve first");
 
     let (mut world, _) = World::new(Role::Distribution);
     let other_key = super::verdict::kinds::OTHER_KEY.found("10.0.0.9:7946", "");
@@ -232,18 +233,18 @@ fn an_ingestion_node_takes_no_cameras_with_a_key_that_is_not_the_fleets_and_alon
         world
     };
     let mut world = started(true);
-    assert_eq!(word(&world.apply(other_key(1))), None, "it may be the other one's that is wrong");
+    assert_eq!(word(&world.apply(other_key(1))), None, "the peer's key may be the wrong one");
     assert_eq!(word(&world.apply(other_key(2))), Some(BalancerWord::Down));
-    assert!(world.node.readiness(world.now).expect_err("lost")[0].contains("nobody finds its cameras"));
-    assert_eq!(word(&world.apply(Event::Peers(vec![peer("b", Role::Ingestion)]))), Some(UP), "it has the right one");
-    assert_eq!(word(&started(false).apply(other_key(2))), None, "the first node of all");
+    assert!(world.node.readiness(world.now).expect_err("lost")[0].contains("its cameras cannot be found"));
+    assert_eq!(word(&world.apply(Event::Peers(vec![peer("b", Role::Ingestion)]))), Some(UP), "the node has the right key");
+    assert_eq!(word(&started(false).apply(other_key(2))), None, "the first node of a fleet has no seeds");
 }
 
 #[test]
 fn two_nodes_of_a_machine_with_a_key_of_its_own_take_nobody_though_they_hear_each_other() {
     let others = ["10.0.0.8:7946", "10.0.0.9:7946"].map(|at| super::verdict::kinds::OTHER_KEY.found(at, ""));
     let at = |mut peer: Peer, gossip: &str| {
-        peer.facts.as_mut().expect("told").gossip = gossip.to_owned();
+        peer.facts.as_mut().expect("the peer has facts").gossip = gossip.to_owned();
         peer
     };
     for (role, other) in [(Role::Distribution, Role::Ingestion), (Role::Ingestion, Role::Distribution)] {
@@ -255,11 +256,11 @@ fn two_nodes_of_a_machine_with_a_key_of_its_own_take_nobody_though_they_hear_eac
         world.apply(Event::Diagnostics(others.to_vec()));
         let said = |words: Vec<_>| words.into_iter().flatten().last();
         assert_eq!(said(idle(&mut world, 20, std::slice::from_ref(&neighbour))), Some(BalancerWord::Down));
-        // They have forgotten it.
+        // The other nodes have forgotten this machine.
         world.apply(Event::Diagnostics(Vec::new()));
         assert_eq!(said(idle(&mut world, 20, std::slice::from_ref(&neighbour))), None);
         let met = [neighbour, at(peer("c", Role::Ingestion), "10.0.0.8:7946")];
-        assert_eq!(said(idle(&mut world, 2, &met)), Some(UP), "it has the fleet's key now");
+        assert_eq!(said(idle(&mut world, 2, &met)), Some(UP), "the node now has the fleet's key");
     }
 }
 
@@ -270,7 +271,7 @@ fn an_ingestion_node_looks_briskly_while_another_drains() {
         effects.iter().find_map(|effect| if let Effect::SetPace(pace) = effect { Some(*pace) } else { None })
     };
     let drains = |drain| Event::Peers(vec![Peer { drain, ..peer("b", Role::Ingestion) }, peer("c", Role::Ingestion)]);
-    assert_eq!(pace(&world.apply(drains(Some(drain_report(&[], &[]))))), Some(Pace::Brisk), "its cameras come here");
+    assert_eq!(pace(&world.apply(drains(Some(drain_report(&[], &[]))))), Some(Pace::Brisk), "the peer's cameras may move here");
     assert_eq!(pace(&world.apply(drains(None))), Some(Pace::Calm));
 }
 
@@ -298,7 +299,7 @@ fn a_node_with_a_full_disk_is_not_ready_and_load_balancers_send_nothing_new() {
     let effects = world.apply(Event::Machine(MachineSample { disk_free: Some(0), ..MachineSample::default() }));
     assert_eq!(word(&effects), Some(BalancerWord::Down));
     let reasons = world.node.readiness(world.now).expect_err("no room");
-    assert_eq!(reasons, ["0.0 GiB free at /recordings, 0.0 GiB wanted"]);
+    assert_eq!(reasons, ["0.0 GiB free at /recordings, 0.0 GiB required"]);
 }
 
 fn drain_report(streams: &[(&str, &[u8])], moving: &[&str]) -> DrainReport {

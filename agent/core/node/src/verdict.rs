@@ -1,11 +1,11 @@
-//! The verdict: whether all is well with the fleet, and if not, what is wrong, what it means and what helps.
+//! The fleet's health summary: which problems exist, whom they affect and how to fix them.
 //!
 //! ```text
-//!  own: what only this node sees --> its load report --+
+//!  own: locally detected problems --> load report -----+
 //!                                                      v
-//!  gossip: what the others say ----------------> finds::all --> kept as long as it lasts --> HealthView, events
+//!  gossip: reports of other nodes -------------> detect::all --> open problems --> HealthView, events
 //! ```
-//! It is worked out here and nowhere else: `/v1/health`, `mtxfleet status`, the status page and the metrics all show it.
+//! The summary is computed only here. `/v1/health`, `mtxfleet status`, the status page and the metrics all present it.
 
 pub mod finds;
 pub mod kinds;
@@ -30,24 +30,24 @@ use kinds::Kind;
 use names::StableNames;
 
 const LOOK_EVERY: Duration = Duration::from_millis(900);
-/// What is not seen for less is not over: a report may be late.
+/// A problem is resolved only after it has been absent for this long, because a report may be late.
 const LINGERS: Duration = Duration::from_secs(3);
-/// Who has just started has not heard everybody.
+/// No problems are reported for this long after startup, because the agent does not know all nodes yet.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub struct Verdict {
     looked: Option<Mono>,
-    /// What the edges found around this node.
+    /// The problems that this node's adapters have detected.
     pub diagnostics: Vec<Finding>,
     pub names: StableNames,
-    /// For the next load report.
+    /// The problems to include in this node's next load report.
     pub own: Vec<Finding>,
-    /// Cameras of MediaMTX's own file that deliver nothing, and since when.
+    /// Cameras in MediaMTX's own configuration file that deliver nothing, with the time at which each stopped.
     silent_paths: BTreeMap<StreamName, Mono>,
-    /// All others that were known have left service: this node is the last, and misses nobody.
+    /// Whether all other known nodes were drained, so that having no peers is not a problem.
     is_last: bool,
-    /// By kind, then by whom it concerns.
+    /// The open problems, keyed by problem ID and subject name.
     known: BTreeMap<(&'static str, String), OpenProblem>,
 }
 
@@ -62,12 +62,13 @@ struct OpenProblem {
 }
 
 impl Verdict {
-    /// False again for a while once it was true.
+    /// Whether it is time for the next update. Returns true at most once per interval.
     pub fn is_due(&mut self, now: Mono) -> bool {
         is_due(&mut self.looked, now, LOOK_EVERY)
     }
 
-    /// Once a second. Takes in what is wrong now, and says what is new and what is over, where no other node does that sees the same.
+    /// Updates the open problems, and announces those that are new or resolved. Only one node announces each change.
+    /// Called about once per second.
     pub fn judge(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let now = view.now;
         for (key, (kind, concerned, helps)) in finds::all(view, of) {
@@ -88,7 +89,8 @@ impl Verdict {
         for problem in problems(new, view) {
             out.announce(EventKind::ProblemFound(problem));
         }
-        // An agent that was started since does not know of it.
+        // Leave the announcement to a live node with a lower ID, unless that node restarted too recently to know the
+        // problem.
         let is_known_before = |known: &OpenProblem| {
             let least = SETTLED_AFTER + known.kind.lasts + now.mono.since(known.seen);
             view.fleet.others().any(|other| {
@@ -107,7 +109,7 @@ impl Verdict {
         let problems = problems(self.known.values().filter(|known| known.told), view);
         let is_settled = self.looked.is_some_and(|looked| looked.since(view.started) >= SETTLED_AFTER);
         let is_fine = problems.iter().all(|problem| problem.severity == Severity::Note);
-        // For a minute its MediaMTX may be on its way up, and is no problem yet.
+        // MediaMTX gets a minute to start before its absence is a problem.
         let health = view.fleet.me().health();
         let is_heard = view.state == NodeState::Offline || !health.is_some_and(|health| health.starting);
         let well = is_settled && is_fine && is_heard;
@@ -118,9 +120,9 @@ impl Verdict {
             at: view.now.wall,
             well,
             summary: match (is_settled, is_fine, is_heard) {
-                (false, ..) => "This agent has just started; ask again in a few seconds.".to_owned(),
+                (false, ..) => "This agent has just started. Try again in a few seconds.".to_owned(),
                 (true, false, _) => how_many(&problems),
-                (true, true, false) => "This agent has just started, and has not heard its MediaMTX yet.".to_owned(),
+                (true, true, false) => "This agent has just started and has not reached MediaMTX yet.".to_owned(),
                 (true, true, true) => all_well(view),
             },
             problems,
@@ -128,7 +130,7 @@ impl Verdict {
     }
 }
 
-/// Those of one kind are one problem.
+/// Groups the open problems by kind, most severe first.
 fn problems<'a>(known: impl Iterator<Item = &'a OpenProblem>, view: View<'_>) -> Vec<Problem> {
     let mut of_kind: BTreeMap<&str, (&Kind, Vec<&OpenProblem>)> = BTreeMap::new();
     known.for_each(|known| of_kind.entry(known.kind.id).or_insert((known.kind, Vec::new())).1.push(known));
@@ -146,7 +148,7 @@ fn problem(kind: &Kind, of: &[&OpenProblem], view: View<'_>) -> Problem {
         of.iter().map(|known| known.concerned.clone()).take(Problem::CONCERNED_SAID).collect();
     let first = concerns.first().map_or("", |first| &first.name);
     let helps = of.first().map_or(kind.helps, |known| known.helps.as_ref());
-    // What concerns no node is looked at where this agent is.
+    // If the subject is not a node, adapt the remedy to this agent's own installation.
     let facts = NodeId::new(first).ok().and_then(|node| view.fleet.get(&node)?.peer.facts.as_ref());
     let helps = fit(helps, facts.unwrap_or(&view.settings.facts));
     Problem {
@@ -160,8 +162,8 @@ fn problem(kind: &Kind, of: &[&OpenProblem], view: View<'_>) -> Problem {
     }
 }
 
-/// The same command for the second node of a machine, whose units and files have names of their own, and for a configuration that is
-/// somewhere else.
+/// Adapts a remedy to a node's installation. A machine's second node has its own unit names and directory, and any node
+/// may have a custom configuration path.
 fn fit(helps: &str, NodeFacts { unit, config, .. }: &NodeFacts) -> String {
     let folder = if unit.is_empty() { "/etc/mtxfleet/".to_owned() } else { format!("/etc/mtxfleet/{unit}/") };
     let mut helps = helps.replace("/etc/mtxfleet/", &folder);
@@ -170,7 +172,7 @@ fn fit(helps: &str, NodeFacts { unit, config, .. }: &NodeFacts) -> String {
             for program in ["mediamtx", "mtxfleet"] {
                 let command = format!("{verb} {program}");
                 helps = helps.replace(&command, &format!("{command}@{unit}"));
-                // The balancer's unit is one for the machine.
+                // Undo that for the balancer's units, of which each machine has only one.
                 helps = helps.replace(&format!("{command}@{unit}-"), &format!("{command}-"));
             }
         }
@@ -184,7 +186,8 @@ fn all_well(view: View<'_>) -> String {
     let (ingestion, distribution) = (serving(Role::Ingestion), serving(Role::Distribution));
     let cameras = owned.filter(|stream| stream.ready).count();
     format!(
-        "All well: {ingestion} ingestion and {distribution} distribution node(s) serve, and {cameras} camera(s) deliver."
+        "All well: {ingestion} ingestion and {distribution} distribution node(s) in service, {cameras} \
+         camera(s) streaming."
     )
 }
 
@@ -192,10 +195,10 @@ fn how_many(problems: &[Problem]) -> String {
     let of = |severity| problems.iter().filter(|problem| problem.severity == severity).count();
     let counts = [(of(Severity::Critical), "critical"), (of(Severity::Warning), "warning(s)")];
     let said = counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
-    format!("Not well: {}.", said.collect::<Vec<_>>().join(", "))
+    format!("Problems found: {}.", said.collect::<Vec<_>>().join(", "))
 }
 
-/// What `/v1/health` says before the first look.
+/// Returns the `/v1/health` response for an agent that has not processed any event yet.
 pub fn starting(cluster: &str, node: &NodeId, at: UnixMillis) -> HealthView {
     HealthView {
         schema: SCHEMA,
@@ -208,7 +211,8 @@ pub fn starting(cluster: &str, node: &NodeId, at: UnixMillis) -> HealthView {
     }
 }
 
-/// Whether its configuration lets it orchestrate its role; by default that is so with a `[cloud]`, which one role may have alone.
+/// Whether the member is configured as a candidate for orchestrator. By default, that is the case if it has a `[cloud]`
+/// section, which may be true for only one role.
 pub(crate) fn stands(view: View<'_>, member: &Member) -> bool {
     if view.is_me(member) {
         return view.settings.leadership.candidate;

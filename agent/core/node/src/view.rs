@@ -1,4 +1,5 @@
-//! What each part sees of the rest. It changes none of it: what it wants of another is a value that `apply` hands over.
+//! The read-only view that each of the node's components has of the shared state. A component that needs to change
+//! another returns a value, which `Node::apply` passes on.
 
 use std::time::Duration;
 
@@ -12,13 +13,13 @@ use super::{NodeSettings, Now};
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
     pub now: Now,
-    /// Of this agent.
+    /// When this agent started.
     pub started: Mono,
     pub settings: &'a NodeSettings,
-    /// Of this node.
+    /// This node's service state.
     pub state: NodeState,
     pub reaches_registry: bool,
-    /// This node's record among the others is of the last time that it was made anew, in this turn or the last.
+    /// All known nodes. This node's own record was last refreshed during the current or the previous event.
     pub fleet: &'a Fleet,
     pub server: &'a Server,
 }
@@ -36,25 +37,25 @@ impl View<'_> {
         self.settings.facts.role
     }
 
-    /// Hears none of several others, of which some should be there: it is this node that is away, and what it does not see is not
-    /// missing.
+    /// Whether this node has lost contact with all peers although some should be running. The fault is then probably
+    /// local, so absent nodes and streams must not be reported as missing.
     pub fn is_cut_off(&self) -> bool {
         !self.fleet.hears_somebody() && self.fleet.others().any(|member| !member.has_left())
     }
 
-    /// Bytes free on the recordings' disk, when they are too few for anything new.
+    /// Returns the free bytes on the recording disk if they are below the configured minimum.
     pub fn too_little_disk(&self) -> Option<u64> {
         self.server.machine.disk_free.filter(|free| *free < self.settings.min_disk_free)
     }
 
-    /// The same in words.
+    /// Describes the shortage on the recording disk, if there is one.
     pub fn full_disk(&self) -> Option<String> {
         let gib = |bytes: u64| format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30));
         let (free, folder) = (self.too_little_disk()?, self.settings.recording_dir.as_ref()?);
-        Some(format!("{} free at {}, {} wanted", gib(free), folder.display(), gib(self.settings.min_disk_free)))
+        Some(format!("{} free at {}, {} required", gib(free), folder.display(), gib(self.settings.min_disk_free)))
     }
 
-    /// Nodes of a role that can take over from this one.
+    /// Returns the nodes of `role` that can take over from this node.
     pub fn candidates(&self, role: Role) -> Vec<Successor> {
         let candidate = |member: &Member| {
             let facts = member.peer.facts.as_ref()?;

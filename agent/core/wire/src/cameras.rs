@@ -1,4 +1,5 @@
-//! What an ingestion node says of the cameras that it pulls: gossip key `cameras`. No credentials, no addresses.
+//! The report that an ingestion node gossips about its pulled cameras, under the key `cameras`. The report contains no
+//! credentials and no camera addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,50 +7,54 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, StreamName, WorkerId};
 
-/// Bytes of the names given of each kind; beyond, they are counted. Six times that has room in a gossip value.
+/// The size budget, in bytes, for the names in one [`StreamList`]. Further names are only counted. Six lists of this
+/// size fit in one gossip value.
 const NAMES_SAID: usize = 8 << 10;
 
-/// What stands beside each name in JSON, with the reason why a camera delivers nothing.
+/// The JSON overhead of each name, in bytes, including the camera's [`CameraFault`].
 const BESIDE_A_NAME: usize = 20;
 
+/// The state of the cameras that one ingestion node pulls.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CamerasReport {
-    /// Hash of the inventory in force here, by the cluster key: alike on every node whose inventory is alike. `None`
-    /// while there is none, and the node then takes no camera.
+    /// A hash of the node's active camera inventory, keyed with the cluster key. Nodes with identical inventories
+    /// report the same hash. A node without an inventory reports no hash and pulls no cameras.
     pub inventory: Option<String>,
-    /// Cameras in it, without those that are wrong.
+    /// The number of valid cameras in the inventory.
     pub listed: u32,
-    /// Cameras that this node pulls, or tries to.
+    /// The number of cameras that this node pulls or is trying to pull.
     pub pulled: u32,
-    /// Of these, those that deliver nothing for some time; MediaMTX tries on.
+    /// Pulled cameras that have sent no data for a while. MediaMTX keeps retrying them.
     #[serde(default, skip_serializing_if = "Named::is_empty")]
     pub unreachable: Named,
-    /// Why those of them that are named deliver nothing, as far as they were asked.
+    /// The cause of the failure for each camera in `unreachable` that the agent has probed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub why: BTreeMap<StreamName, CameraFault>,
-    /// Cameras whose name is a path of the operator's own in this node's `mediamtx.yml`, which is left alone.
+    /// Cameras whose name conflicts with a path that the operator defined in this node's `mediamtx.yml`. The agent does
+    /// not modify such paths.
     #[serde(default, skip_serializing_if = "Named::is_empty")]
     pub in_the_way: Named,
-    /// Cameras whose path MediaMTX refused, or that could not be asked of it.
+    /// Cameras whose path could not be added, because MediaMTX rejected the path or the API request failed.
     #[serde(default, skip_serializing_if = "Named::is_empty")]
     pub refused: Named,
-    /// Cameras whose entry in the inventory in force is wrong, or whose name stands twice in it: they are left out. One that
-    /// is pulled already stays as it is.
+    /// Cameras that are skipped because their inventory entry is invalid or duplicated. If such a camera is already
+    /// being pulled, it keeps its previous settings.
     #[serde(default, skip_serializing_if = "Named::is_empty")]
     pub wrong: Named,
-    /// Cameras that deliver with the login that they had before: one that has changed is used from the next connection on.
+    /// Cameras that are still connected with their previous credentials. Changed credentials take effect on the next
+    /// connection.
     #[serde(default, skip_serializing_if = "Named::is_empty")]
     pub old_logins: Named,
-    /// Logins that devices have refused this node lately, told by a hash that says nothing of them. No other node tries them.
+    /// Opaque hashes of credentials that cameras recently rejected. Other nodes do not try these credentials.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub refused_logins: BTreeSet<String>,
-    /// What is wrong with the newest inventory: it is not in force at all, or without some of its entries.
+    /// The error in the newest inventory, if the node rejected that inventory or skipped some of its entries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
-/// Why a camera delivers nothing, as it showed when an agent asked it.
+/// The reason why a camera sends no data, as found by the agent's probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -66,20 +71,21 @@ pub enum CameraFault {
     NoTcp,
     NoUdp,
     Busy,
-    /// It answers as it should, and MediaMTX gets nothing all the same.
+    /// The camera responds correctly to RTSP requests, but MediaMTX receives no media.
     SendsNothing,
-    /// Also what a newer agent says and this one does not know.
+    /// Any other error, including values from a newer agent that this version does not recognize.
     #[serde(other)]
     Other,
 }
 
 impl CameraFault {
-    /// Each further login with the same password may lock the camera's users out.
+    /// Whether the camera rejected the credentials. Retrying with the same password may lock the account.
     pub const fn is_about_login(self) -> bool {
         matches!(self, Self::Password | Self::Forbidden)
     }
 
-    /// False where the camera was away, or had no room.
+    /// Whether the probe got far enough to send credentials. It did not if the camera was unreachable or had no free
+    /// connection.
     pub const fn has_tried_login(self) -> bool {
         !matches!(self, Self::UnknownHost | Self::Refused | Self::Unreachable | Self::Busy)
     }
@@ -89,41 +95,42 @@ impl std::fmt::Display for CameraFault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Password => "wrong or missing password",
-            Self::Forbidden => "its user may not see this stream",
+            Self::Forbidden => "the user is not allowed to read this stream",
             Self::NoSuchStream => "no such stream at this address",
             Self::UnknownHost => "unknown host name",
             Self::Refused => "connection refused",
             Self::Unreachable => "unreachable",
-            Self::NoAnswer => "connected, and no answer",
-            Self::NotRtsp => "no RTSP at this address",
-            Self::Certificate => "certificate not trusted; fingerprint may be wrong or missing",
-            Self::NoTcp => "no RTSP over TCP; write transport = \"udp\"",
-            Self::NoUdp => "no RTSP over UDP; write transport = \"tcp\"",
-            Self::Busy => "no connection left for the fleet",
-            Self::SendsNothing => "answers, and sends nothing",
-            Self::Other => "answers with an error that its agent's log has",
+            Self::NoAnswer => "connected, but no response",
+            Self::NotRtsp => "no RTSP server at this address",
+            Self::Certificate => "certificate not trusted; the fingerprint may be wrong or missing",
+            Self::NoTcp => "RTSP over TCP is not supported; set transport = \"udp\"",
+            Self::NoUdp => "RTSP over UDP is not supported; set transport = \"tcp\"",
+            Self::Busy => "the camera has reached its connection limit",
+            Self::SendsNothing => "responds but sends no media",
+            Self::Other => "responds with an error; see the agent's log",
         })
     }
 }
 
-/// What became of cameras that were placed elsewhere while their node stayed in service.
+/// The result of moving cameras to other nodes while their previous owner stayed in service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HandOverRecord {
-    /// Who has each now.
+    /// The new owner of each camera that moved.
     pub moved: BTreeMap<StreamName, NodeId>,
-    /// Those that stay after all: they were placed here again, or no other node delivered them.
+    /// Cameras that did not move, because they were assigned to this node again or no other node received their stream.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<StreamName>,
-    /// Workers that were led over, each counted once for each stream.
+    /// The number of workers that moved to the new owner. A worker counts once per stream.
     pub workers: u32,
-    /// Those that had not left at the deadline, and were disconnected.
+    /// Workers that were disconnected because they had not moved by the deadline.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub cut: BTreeSet<WorkerId>,
     pub seconds: f64,
 }
 
-/// The first names, and how many there are in all.
+/// A list of stream names that is truncated if it is too long. `count` is the total, and `first` holds the names that
+/// fit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Named {
@@ -136,7 +143,7 @@ impl Named {
         self.count == 0
     }
 
-    /// Also where it is not among the first.
+    /// Whether the list contains `name`, or is truncated and therefore might contain it.
     pub fn may_hold(&self, name: &StreamName) -> bool {
         self.count as usize > self.first.len() || self.first.contains(name)
     }
@@ -177,7 +184,7 @@ mod tests {
             let text = format!(
                 r#"{{"inventory":null,"listed":2,"pulled":2,"unreachable":{{"count":1,"first":["gate"]}}{why}}}"#
             );
-            serde_json::from_str::<CamerasReport>(&text).expect("understood")
+            serde_json::from_str::<CamerasReport>(&text).expect("valid report")
         };
         let of = |why| report(why).why.into_values().next();
         assert_eq!(of(r#","why":{"gate":"no_tcp"}"#), Some(CameraFault::NoTcp));

@@ -1,6 +1,8 @@
+//! Formats an error together with its chain of sources, for log lines and user-facing messages.
 use std::error::Error;
 
-/// An error as it is told: with its causes, which the text of most errors leaves out.
+/// Formats `error` followed by each of its sources, separated by colons. The `Display` output of most errors omits the
+/// sources.
 pub fn with_causes(error: &dyn Error) -> String {
     let (mut text, mut source) = (error.to_string(), error.source());
     while let Some(cause) = source {

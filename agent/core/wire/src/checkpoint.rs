@@ -1,4 +1,5 @@
-//! How far a worker has come with a stream: what stands in Redis, and in the worker's journal on disk.
+//! A worker's position in a stream. The worker stores this checkpoint in Redis or in its journal on disk, and resumes
+//! from it after a restart.
 
 use std::time::Duration;
 
@@ -6,37 +7,40 @@ use serde::{Deserialize, Serialize};
 
 use crate::{StreamName, UnixMillis, WorkerId};
 
-/// Version of [`Checkpoint`]. A reader refuses a newer one.
+/// The schema version of [`Checkpoint`]. Readers reject newer versions.
 pub const CHECKPOINT_SCHEMA: u16 = 1;
 
-/// A checkpoint in Redis is forgotten when its worker has not been seen for so long.
+/// A checkpoint in Redis expires when its worker has not been seen for this long.
 pub const CHECKPOINT_KEPT: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The last frame that a worker has finished with, and those before it, by which its place is found again.
+/// The last few frames that a worker has processed. After a restart, the worker searches for these frames to find its
+/// position in the stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     pub schema: u16,
     pub worker: WorkerId,
     pub stream: StreamName,
-    /// Encoding name of the track, in lower case: `h264`.
+    /// The track's encoding name in lower case, such as `h264`.
     pub encoding: String,
-    /// Ticks of the track's clock in a second.
+    /// The track's clock rate, in ticks per second.
     pub clock_rate: u32,
-    /// Frames finished with since the worker's first checkpoint, over all of its lives.
+    /// The number of frames processed since the worker's first checkpoint, across all restarts.
     pub done: u64,
-    /// Oldest first; the last one is the one finished with last.
+    /// The most recently processed frames, oldest first.
     pub frames: Vec<CheckpointFrame>,
     pub updated: UnixMillis,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointFrame {
-    /// Of the pictures' NAL units, in hexadecimal: JSON's numbers end at 2^53 for many readers.
+    /// A hash of the frame's video NAL units. It is serialized in hexadecimal because many JSON parsers lose precision
+    /// above 2^53.
     #[serde(with = "hexadecimal")]
     pub hash: u64,
-    /// Ticks of the track's clock, as the worker counts them.
+    /// The frame's timestamp on the worker's timeline, in ticks of the track's clock.
     pub time: i64,
-    /// When it was taken, or came, by the worker's clock or the recording node's: microseconds since 1970.
+    /// When the frame was captured or received, in microseconds since the Unix epoch. The time comes from the clock of
+    /// the worker or of the recording node.
     pub wall_us: u64,
 }
 
@@ -53,22 +57,23 @@ mod hexadecimal {
     }
 }
 
-/// Why a record is not taken for a checkpoint.
+/// The reason why a stored record cannot be used as a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidCheckpoint {
-    #[error("it is damaged: {0}")]
+    #[error("the checkpoint is corrupt: {0}")]
     Damaged(String),
-    #[error("it was written by a newer version (schema {0}; this one reads up to {CHECKPOINT_SCHEMA})")]
+    #[error("the checkpoint was written by a newer version (schema {0}; this version supports up to {CHECKPOINT_SCHEMA})")]
     Newer(u64),
-    #[error("it is of worker {worker} and stream {stream}")]
+    #[error("the checkpoint belongs to worker {worker} and stream {stream}")]
     Another { worker: String, stream: String },
 }
 
 impl Checkpoint {
-    /// Reads a record of this worker and stream.
+    /// Parses a checkpoint and checks that it belongs to `worker` and `stream`.
     ///
     /// # Errors
-    /// [`InvalidCheckpoint`]: a record that cannot be understood is never taken for none.
+    /// Returns [`InvalidCheckpoint`] if the record is corrupt, too new, or belongs to another worker or stream. An
+    /// unreadable record is never treated as a missing one.
     pub fn read(text: &str, worker: &WorkerId, stream: &StreamName) -> Result<Self, InvalidCheckpoint> {
         #[derive(Deserialize)]
         struct Version {
@@ -84,7 +89,7 @@ impl Checkpoint {
             return Err(InvalidCheckpoint::Another { worker: read.worker.into(), stream: read.stream.into() });
         }
         if read.frames.is_empty() || read.clock_rate == 0 {
-            return Err(InvalidCheckpoint::Damaged("it names no frame, or no clock rate".to_owned()));
+            return Err(InvalidCheckpoint::Damaged("it has no frames or no clock rate".to_owned()));
         }
         Ok(read)
     }
@@ -130,7 +135,7 @@ mod tests {
         }
         let nothing = text.replace(r#"[{"hash":"fffffffffffffffe","time":-5,"wall_us":1}]"#, "[]");
         assert!(matches!(Checkpoint::read(&nothing, &worker, &stream), Err(InvalidCheckpoint::Damaged(_))));
-        // All else may have changed in it.
+        // A newer schema may have changed the type of any other field.
         let found = Checkpoint::read(r#"{"schema":2,"done":"many"}"#, &worker, &stream);
         assert_eq!(found, Err(InvalidCheckpoint::Newer(2)));
         let other = WorkerId::new("anpr-2").expect("valid");

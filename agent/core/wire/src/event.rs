@@ -1,6 +1,7 @@
-//! Events: what happened in the fleet, for people, workers and webhooks.
+//! Events that describe changes in the fleet to operators, workers and webhooks.
 //!
-//! The same JSON goes out by Redis pub/sub, into the capped event log, over `/v1/events` (SSE) and by webhook.
+//! The same JSON is published with Redis pub/sub, appended to the capped event log, streamed from `/v1/events` (SSE)
+//! and sent to webhooks.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +12,18 @@ use crate::{
     MoveOrder, Named, NodeId, NodeState, Phase, Problem, Role, StreamName, UnixMillis,
 };
 
-/// Workers that a client of `/v1/events` may name, to hear of their legs alone: so many names have room in a request.
+/// The maximum number of worker IDs that a client of `/v1/events` can filter by. The limit ensures that the IDs fit in
+/// one request.
 pub const MOST_NAMED: usize = 100;
 
-/// One event with where and when it came from.
+/// An event, with its ID, its time and the node that it concerns.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FleetEvent {
     pub schema: u16,
     pub id: EventId,
     pub at: UnixMillis,
-    /// The node it is about, which need not be the one that says it.
+    /// The node that the event concerns. A different node may have reported the event.
     pub node: NodeId,
     #[serde(flatten)]
     pub what: EventKind,
@@ -31,75 +33,81 @@ pub struct FleetEvent {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "type", content = "data")]
 pub enum EventKind {
-    /// A node is seen for the first time.
+    /// A node was seen for the first time.
     #[serde(rename = "node.joined")]
     NodeJoined { role: Role },
     #[serde(rename = "node.state")]
     NodeStateChanged { from: NodeState, to: NodeState, why: String },
-    /// A node went silent; nothing new is sent there.
+    /// A node stopped responding to gossip. No new connections are sent to it.
     #[serde(rename = "node.suspected")]
     NodeSuspected,
-    /// Its agent finds other ills than before, or started its server again, or can do no more.
+    /// A node's health changed: its agent found different faults, restarted MediaMTX, or asked for the node to be
+    /// replaced.
     #[serde(rename = "node.health")]
     NodeHealth(HealthReport),
-    /// Its instance is ended without decrement, so that the cloud starts another.
+    /// The node's instance is being terminated without reducing the group's size, so that the cloud launches a
+    /// replacement.
     #[serde(rename = "node.replaced")]
     NodeReplaced { instance: InstanceId, why: String },
-    /// Phase 1: these legs will have to move. Whoever is left after `deadline` is disconnected.
+    /// Drain phase 1 announces the worker connections that will have to move. Any that remain after `deadline` are
+    /// disconnected.
     #[serde(rename = "drain.notice")]
     DrainNotice(DrainNotice),
-    /// A phase began.
+    /// A drain entered a new phase.
     #[serde(rename = "drain.phase")]
     DrainPhase { drain: DrainId, phase: Phase },
-    /// Phase 3: these legs are to move now.
+    /// Drain phase 3 asks the listed worker connections to move now.
     #[serde(rename = "drain.move")]
     DrainMove(MoveOrder),
-    /// The node is put back. Other agents say it also of one that was drained before.
+    /// A drain was cancelled and the node is back in service. Other agents also send this event when a fully drained
+    /// node returns to service.
     #[serde(rename = "drain.cancelled")]
     DrainCancelled { drain: DrainId, why: String },
-    /// After cleanup.
+    /// A drain finished its cleanup phase.
     #[serde(rename = "drain.ended")]
     DrainEnded(Box<DrainRecord>),
-    /// This node pulls these cameras from now on; `from` had them before, as far as it was heard of.
+    /// The node started pulling these cameras. `from` is their previous owner, if known.
     #[serde(rename = "camera.taken")]
     CamerasTaken { streams: Vec<StreamName>, from: Option<NodeId> },
-    /// Cameras of this node are another's now, and their workers were led over. `record` is `None` where another agent passes
-    /// it on. After it nobody is told anything more of this hand-over.
+    /// The node handed cameras over to other nodes, and their workers have moved. `record` is absent if a different
+    /// agent relays the event. This is the last event of the handover.
     #[serde(rename = "camera.handed_over")]
     CamerasHandedOver { hand_over: DrainId, record: Option<Box<HandOverRecord>> },
-    /// Cameras that are pulled here have delivered nothing for 12 s. They are tried on.
+    /// Cameras that this node pulls have sent no data for 12 s. The node keeps retrying.
     #[serde(rename = "camera.unreachable")]
     CamerasUnreachable {
         streams: Vec<StreamName>,
-        /// Of those that were asked. Said again when it becomes known, or changes.
+        /// The cause for each camera that has been probed. The event is sent again when a cause becomes known or
+        /// changes.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         why: BTreeMap<StreamName, CameraFault>,
     },
-    /// They deliver.
+    /// Cameras that were unreachable are sending data again.
     #[serde(rename = "camera.reachable")]
     CamerasReachable { streams: Vec<StreamName> },
-    /// Another inventory is in force on this node.
+    /// The node loaded a new camera inventory.
     #[serde(rename = "inventory.taken")]
     InventoryTaken {
         hash: String,
         cameras: u32,
-        /// Left out, since their entries are wrong or stand twice.
+        /// Cameras that were skipped because their entries are invalid or duplicated.
         #[serde(default, skip_serializing_if = "Named::is_empty")]
         wrong: Named,
     },
-    /// The newest inventory is not in force on this node; the one before it stays.
+    /// The node rejected the newest camera inventory and keeps using the previous one.
     #[serde(rename = "inventory.refused")]
     InventoryRefused { problems: u32, first: String },
-    /// The verdict has a new problem, or an old one concerns others, too: these. The first node that lives says it.
+    /// The health summary has a new problem, or an existing problem affects more subjects. The event lists only the new
+    /// subjects. The first live node sends it.
     #[serde(rename = "problem.found")]
     ProblemFound(Problem),
-    /// A problem is over for these.
+    /// A problem is resolved for the listed subjects.
     #[serde(rename = "problem.solved")]
     ProblemSolved(Problem),
 }
 
 impl EventKind {
-    /// All that [`EventKind::name`] can give, as filters choose from them.
+    /// Every value that [`EventKind::name`] can return. Event filters choose from this list.
     pub const NAMES: [&'static str; 18] = [
         "node.joined",
         "node.state",
@@ -121,7 +129,7 @@ impl EventKind {
         "problem.solved",
     ];
 
-    /// Of a notice, or an order.
+    /// Returns the legs listed in a drain notice or a move command, or `None` for other events.
     pub const fn legs_mut(&mut self) -> Option<&mut Vec<LegNotice>> {
         match self {
             Self::DrainNotice(DrainNotice { legs, .. }) | Self::DrainMove(MoveOrder { legs, .. }) => Some(legs),
@@ -129,7 +137,7 @@ impl EventKind {
         }
     }
 
-    /// The name in the JSON's `type`, and the SSE event name.
+    /// Returns the value of the JSON `type` field, which is also the SSE event name.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::NodeJoined { .. } => "node.joined",

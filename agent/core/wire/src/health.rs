@@ -1,23 +1,25 @@
-//! What a node finds wrong with itself, and how available things were.
+//! The results of a node's own health checks, which it gossips, and the availability statistics that `GET
+//! /v1/availability` returns.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{InstanceId, NodeId, Role, UnixMillis};
 
-/// What ails a node, as its own agent finds.
+/// A failed health check, as detected by the node's own agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Ill {
-    /// MediaMTX's API does not answer.
+    /// The MediaMTX API does not respond.
     Server,
-    /// It answers, and not as it should: a wrong password, or another program. Its streams may be as well as ever.
+    /// The MediaMTX API responds incorrectly, for example because the password is wrong or another program uses the
+    /// port. Streams may be unaffected.
     Api,
-    /// Its RTSP port does not answer.
+    /// The RTSP port does not respond.
     Rtsp,
-    /// Streams are wanted of it, and none delivers a byte.
+    /// Streams are requested from the node, but none of them delivers any data.
     Streams,
-    /// No room where recordings go.
+    /// The disk that stores recordings is full.
     Disk,
 }
 
@@ -34,7 +36,8 @@ impl Ill {
         }
     }
 
-    /// It is MediaMTX that does not work, and starting it again may help. With any other ill, who reads here still gets frames.
+    /// Whether MediaMTX itself is failing, so that a restart may help. With any other fault, connected readers still
+    /// receive frames.
     pub const fn is_of_server(self) -> bool {
         matches!(self, Self::Server | Self::Rtsp | Self::Streams)
     }
@@ -46,43 +49,47 @@ impl std::fmt::Display for Ill {
     }
 }
 
-/// A node's health, from inside, and what it found of others.
+/// A node's report on its own health, and on failures that it has observed in other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HealthReport {
-    /// None: it is well.
+    /// The failed health checks. The list is empty if the node is healthy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ills: Vec<Ill>,
-    /// Times that its agent started MediaMTX again in this illness.
+    /// How many times the agent has restarted MediaMTX since the node became unhealthy.
     #[serde(default)]
     pub restarts: u32,
-    /// All that the agent can do was done: the node asks to be replaced.
+    /// The agent has exhausted its recovery attempts, and the node asks to be replaced.
     #[serde(default)]
     pub hopeless: bool,
-    /// MediaMTX has not answered since the agent started, a minute ago at most: it may be on its way up.
+    /// MediaMTX has not responded yet and may still be starting. This is set for at most one minute after the agent
+    /// starts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starting: bool,
-    /// Live nodes whose RTSP port did not answer this one.
+    /// Live nodes whose RTSP port this node could not reach.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<NodeId>,
-    /// What it ordered lately as its role's orchestrator: a successor goes on counting where it stopped.
+    /// The replacements that this node recently requested as its role's orchestrator. The next orchestrator counts them
+    /// against its own rate limit.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Replaced>,
-    /// Instances that the cloud ends by itself, as its role's orchestrator sees them listed: their nodes drain while there is time.
+    /// Instances that the cloud is terminating on its own initiative, as seen by this node as orchestrator. Their nodes
+    /// drain in the remaining time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ending: Vec<InstanceId>,
 }
 
-/// A machine that was ordered to be replaced.
+/// An instance that the orchestrator asked the cloud to replace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Replaced {
     pub instance: InstanceId,
-    /// When this was said: no clock of another node is read.
+    /// The age of the request when this report was sent. An age is used so that nodes do not depend on each other's
+    /// clocks.
     pub seconds_ago: u32,
 }
 
-/// What availability is told of.
+/// The cluster, node or stream that an availability statistic describes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case", tag = "kind", content = "name")]
@@ -92,7 +99,7 @@ pub enum Subject {
     Stream(String),
 }
 
-/// How long something was available, of the time that was watched.
+/// How long a cluster, node or stream was available during the time that it was monitored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Availability {
@@ -101,31 +108,31 @@ pub struct Availability {
 }
 
 impl Availability {
-    /// 0 to 1; `None` when nobody watched.
+    /// Returns the available fraction of the monitored time, from 0 to 1, or `None` if nothing was monitored.
     pub fn ratio(&self) -> Option<f64> {
         (self.watched_seconds > 0).then(|| self.available_seconds as f64 / self.watched_seconds as f64)
     }
 }
 
-/// One line of `GET /v1/availability`.
+/// One entry in the response of `GET /v1/availability`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AvailabilityLine {
     #[serde(flatten)]
     pub of: Subject,
-    /// Available without a break since then; `None` when it is not now.
+    /// The start of the current period of uninterrupted availability. Null if the subject is unavailable now.
     pub up_since: Option<UnixMillis>,
     pub day: Availability,
     pub week: Availability,
     pub month: Availability,
 }
 
-/// The body of `GET /v1/availability`.
+/// The response of `GET /v1/availability`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AvailabilityView {
-    /// When it was reckoned; once a minute.
+    /// When the statistics were computed. They are updated once a minute.
     pub at: UnixMillis,
-    /// Clusters first, then nodes, then streams.
+    /// The entries for clusters, then nodes, then streams.
     pub lines: Vec<AvailabilityLine>,
 }

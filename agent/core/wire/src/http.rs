@@ -1,4 +1,5 @@
-//! Bodies of the HTTP API, `docs/ref/http-api.md`.
+//! Request and response bodies of the agent's HTTP API, which `docs/ref/http-api.md` documents. The doc comments on
+//! these types become the descriptions in the OpenAPI document.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,9 +11,11 @@ use crate::{
     NodeId, PhaseTime, SettingsReport, StreamName, StreamReport, UnixMillis, WorkerRecord,
 };
 
-/// A client keeps an idle connection to an agent for so long. The agent closes it after [`CLOSED_AFTER`]: an order that
-/// met that would fail, and nobody could say whether it was taken.
+/// How long a client keeps an idle connection to an agent. This must be shorter than [`SERVER_IDLE_TIMEOUT`]. Otherwise
+/// a request could race with the agent closing the connection, and the client could not tell whether the request was
+/// executed.
 pub const KEPT_FOR: Duration = Duration::from_secs(10);
+/// How long the agent keeps an idle HTTP connection open.
 pub const CLOSED_AFTER: Duration = Duration::from_secs(15);
 const _: () = assert!(KEPT_FOR.as_secs() < CLOSED_AFTER.as_secs());
 
@@ -42,7 +45,7 @@ impl Phase {
         }
     }
 
-    /// 1 to 5.
+    /// Returns the phase's number, from 1 to 5.
     pub fn number(self) -> u8 {
         self as u8 + 1
     }
@@ -54,19 +57,19 @@ impl std::fmt::Display for Phase {
     }
 }
 
-/// How sure an agent is that another node lives.
+/// The failure detector's assessment of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Liveness {
     Alive,
-    /// Silent just now: nothing new is sent there.
+    /// The node recently stopped responding. No new connections are sent to it.
     Suspect,
-    /// Silent for long: marked `offline`.
+    /// The node has not responded for a long time and is marked `offline`.
     Dead,
 }
 
-/// One node in `GET /v1/fleet`; `GET /v1/node` gives the agent's own.
+/// One node in the response of `GET /v1/fleet`. `GET /v1/node` returns the same object for the agent's own node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MemberView {
@@ -76,85 +79,90 @@ pub struct MemberView {
     pub load: Option<LoadReport>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainReport>,
-    /// Cameras that it hands over while it stays in service.
+    /// The handover in progress, if the node is moving cameras to other nodes while it stays in service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moves: Option<DrainReport>,
-    /// On an ingestion node that pulls cameras.
+    /// The state of the pulled cameras. Present only on ingestion nodes that pull cameras.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cameras: Option<CamerasReport>,
-    /// Which of the fleet's settings it has; `None` from an agent that knows of none.
+    /// The node's version of the fleet settings. Absent if the agent does not support fleet settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<SettingsReport>,
 }
 
+/// The response of `GET /v1/fleet`, which lists every node that the agent knows.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FleetView {
     pub cluster: String,
-    /// The agent that answered.
+    /// The node whose agent sent this response.
     pub seen_by: NodeId,
     pub at: UnixMillis,
     pub members: Vec<MemberView>,
 }
 
-/// One stream in `GET /v1/streams`.
+/// One stream in the response of `GET /v1/streams`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StreamView {
     #[serde(flatten)]
     pub stream: StreamReport,
     pub node: NodeId,
-    /// Of a camera that delivers nothing for some time: why, as far as it was asked.
+    /// The cause of the failure, if the camera has sent no data for a while and the agent has probed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<CameraFault>,
 }
 
-/// `GET /v1/workers`: what workers say of themselves, every 3 s. `GET /v1/worker-records`: the same of those that told this agent.
+/// The response of `GET /v1/workers`, which lists the status that workers report every 3 s. `GET /v1/worker-records`
+/// returns the same format, but only for workers that report to this agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct WorkersView {
     pub at: UnixMillis,
-    /// By worker and stream. One that was killed stays until its record is forgotten, with an `updated` that grows old.
+    /// The records, sorted by worker and stream. A killed worker stays in the list until its record expires, but its
+    /// `updated` time stops advancing.
     pub workers: Vec<WorkerRecord>,
-    /// There are more than are shown.
+    /// The number of records that were omitted to limit the size of the response.
     #[serde(default)]
     pub left_out: usize,
-    /// Whoever could say something was heard: no agent is silent, or takes nothing from workers, and Redis can be read.
+    /// Whether the list is complete. It is incomplete if Redis cannot be read, or if an agent is not responding or does
+    /// not accept worker records.
     #[serde(default)]
     pub whole: bool,
-    /// By name and process.
+    /// The records of load balancers, sorted by name and process.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub balancers: Vec<BalancerRecord>,
 }
 
-/// Whom `mtxfleet balancer` serves over RTSP itself, as it says every 2 s.
+/// The RTSP clients that `mtxfleet balancer` serves directly. The balancer reports this record every 2 s.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BalancerRecord {
     pub balancer: String,
-    /// A balancer has two while one takes over from the other.
+    /// Identifies the balancer process. A balancer has two processes while a new one takes over from the old one.
     pub process: u32,
-    /// By stream.
+    /// The number of viewers of each stream.
     pub viewers: BTreeMap<StreamName, u32>,
-    /// Those that publish, and are held.
+    /// The cameras that publish through the balancer.
     #[cfg_attr(feature = "schema", schemars(with = "Vec<StreamName>"))]
     pub cameras: BTreeSet<StreamName>,
-    /// Whom nodes refuse.
+    /// Clients that the nodes repeatedly reject.
     pub refused: Vec<crate::Refusal>,
-    /// By the balancer's clock.
+    /// When the record was created, according to the balancer's clock.
     pub updated: UnixMillis,
 }
 
-/// Who comes through balancers to one stream, or to all.
+/// The number of viewers and cameras that each balancer serves, for one stream or for all streams.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Through<'a> {
-    /// By balancer.
+    /// The number of viewers, keyed by balancer name.
     pub viewers: BTreeMap<&'a str, u32>,
     pub cameras: BTreeMap<&'a str, u32>,
 }
 
 impl<'a> Through<'a> {
-    /// Balancers that serve nobody of that stream are left out.
+    /// Counts the clients of `stream`, or of all streams if it is `None`. Balancers that do not serve the given stream
+    /// are omitted.
     pub fn of(records: &'a [BalancerRecord], stream: Option<&StreamName>) -> Self {
         let mut through = Self::default();
         for BalancerRecord { balancer, viewers, cameras, .. } in records {
@@ -174,7 +182,7 @@ impl<'a> Through<'a> {
     }
 }
 
-/// Of one stream.
+/// Formats the clients of a single stream.
 impl std::fmt::Display for Through<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let cameras = self.cameras.keys().map(|balancer| format!("camera at {balancer}"));
@@ -183,49 +191,51 @@ impl std::fmt::Display for Through<'_> {
     }
 }
 
-/// Body of `POST /v1/worker-records`: what a program that reaches no Redis says of all streams that it reads.
+/// The body of `POST /v1/worker-records`. A program without access to Redis uses it to report the status of all streams
+/// that it reads.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ToldRecords {
     pub records: Vec<WorkerRecord>,
-    /// From `mtxfleet balancer`.
+    /// Present if the sender is `mtxfleet balancer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancer: Option<BalancerRecord>,
 }
 
-/// Body of `POST /v1/drain`. All fields may be left out.
+/// The body of `POST /v1/drain`. All fields are optional.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct DrainOrder {
-    /// Begin even where the rules refuse: last serving nodes, no Redis.
+    /// Start the drain even if too few nodes would remain in service or Redis is unreachable.
     pub force: bool,
-    /// Its machine stays, drained, until the node is brought back; else an instance of a cloud ends itself. Also where a drain is
-    /// under way.
+    /// Keep the machine running after the drain, until the node is undrained. By default, a drained cloud instance
+    /// terminates itself. This option also applies to a drain that is already in progress.
     pub keep: bool,
-    /// For the record.
+    /// Free text that is stored in the drain's record.
     pub reason: String,
-    /// Say what it would do, and do nothing. An agent that does not know this refuses the order.
+    /// Report what the drain would do without starting it. Agents that do not support this field reject the request.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
-    /// The machine is gone after so long: what the drain may take is made to fit, also of one that is under way. An agent that
-    /// does not know this refuses the order.
+    /// The number of seconds until the machine shuts down. The drain's timeouts are shortened to fit, even if the drain
+    /// is already in progress. Agents that do not support this field reject the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub within_seconds: Option<u32>,
-    /// For the record, where whoever ordered it looks for its own. An agent that does not know this refuses the order.
+    /// The source of the request. It is stored in the drain's record so that the requester can recognize its own
+    /// drains. Agents that do not support this field reject the request.
     #[serde(skip_serializing_if = "OrderedBy::is_operator")]
     pub ordered_by: OrderedBy,
 }
 
-/// Who orders a drain by hand.
+/// The source of a manual drain request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum OrderedBy {
-    /// `mtxfleet drain`, or a program of the operator's.
+    /// `mtxfleet drain`, or the operator's own program.
     #[default]
     Operator,
-    /// `mtxfleet apply`, which brings the node back.
+    /// `mtxfleet apply`, which returns the node to service afterwards.
     Apply,
 }
 
@@ -241,54 +251,58 @@ impl DrainOrder {
     }
 }
 
-/// Why a drain was not begun: body of a 409.
+/// The reason why a request to start or cancel a drain was rejected. This is the body of a 409 response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "refused", rename_all = "snake_case")]
 pub enum DrainRefusal {
-    /// `drain` is its id.
-    #[error("drain {drain} of this node is under way already")]
+    /// A drain is already in progress. `drain` is its ID.
+    #[error("this node is already draining (drain {drain})")]
     AlreadyDraining { drain: DrainId },
-    /// It was drained before.
-    #[error("this node is out of service already; `mtxfleet undrain` brings it back")]
+    /// The node has already been drained.
+    #[error("this node is already out of service; run `mtxfleet undrain` to return it to service")]
     AlreadyOffline,
-    /// Too few nodes of this role would be left.
-    #[error("only {serving} {role} node(s) would be left, and {minimum} must be; start another first, or use --force")]
+    /// Too few nodes of this role would remain in service.
+    #[error("only {serving} {role} node(s) would remain, and the minimum is {minimum}; start another node first, or \
+     use --force")]
     BelowMinimum { role: crate::Role, serving: u32, minimum: u32 },
-    /// Redis is away, so two drains at once could not be told apart.
-    #[error("Redis is away, so two drains could slip below the minimum together; wait for it, or use --force")]
+    /// Redis is unreachable, so concurrent drains cannot be checked against the minimum number of nodes.
+    #[error("Redis is unreachable, so concurrent drains could leave too few nodes; wait for Redis, or use --force")]
     NoRegistry,
-    /// Only for a drain that a plan ordered, so never over HTTP: a newer term has begun.
-    #[error("the plan that wants this drain is of term {epoch}, which is not the latest; the next plan decides")]
+    /// The drain was requested by an orchestrator's plan, and a newer term has begun. HTTP requests never get this
+    /// error.
+    #[error("the plan that requested this drain is from term {epoch}, which has been superseded; waiting for the \
+     next plan")]
     PlanSuperseded { epoch: u64 },
-    /// There is nothing to cancel.
-    #[error("this node is not in a drain")]
+    /// There is no drain to cancel.
+    #[error("this node is not draining")]
     NotDraining,
-    /// It is in cleanup.
+    /// The drain has reached the cleanup phase and can no longer be cancelled.
     #[error(
-        "the drain is in cleanup and cannot be cancelled; `mtxfleet undrain` brings the node back when it has ended"
+        "the drain is in cleanup and cannot be cancelled; run `mtxfleet undrain` after it has finished"
     )]
     TooLate,
-    /// Its cloud ends its instance, or has it in standby.
-    #[error("the cloud ends its instance, or has it in standby; out of standby it serves again by itself")]
+    /// The cloud is terminating the node's instance or has put it in standby.
+    #[error("the cloud is terminating this instance or has put it in standby; the node returns to service \
+     automatically when it leaves standby")]
     InstanceEnds,
 }
 
-/// What came of reading a node's configuration again: the answer to `POST /v1/reload`.
+/// The response of `POST /v1/reload`, which describes the result of reloading a node's configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ReloadView {
     pub node: NodeId,
-    /// Keys that have changed and are in force now, such as `drain.notice`.
+    /// Changed keys that have taken effect, such as `drain.notice`.
     pub taken: Vec<String>,
-    /// Keys that have changed and need a restart of the agent.
+    /// Changed keys that take effect only after you restart the agent.
     pub needs_restart: Vec<String>,
-    /// Keys that have changed, and for which the agent starts anew by itself in a moment.
+    /// Changed keys for which the agent is about to restart itself.
     #[serde(default)]
     pub starts_anew: Vec<String>,
 }
 
-/// Body of `POST /v1/forget`: a camera, or a load balancer, that was removed for good, and is to be missed no more.
+/// The body of `POST /v1/forget`, which stops reporting a decommissioned camera or load balancer as missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -296,61 +310,63 @@ pub struct ForgetOrder {
     pub stream: StreamName,
 }
 
-/// The answer to it.
+/// The response of `POST /v1/forget`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Forgotten {
-    /// The agent that answered.
+    /// The node whose agent sent this response.
     pub node: NodeId,
-    /// Whether it had anything to forget.
+    /// Whether the agent knew the camera or load balancer.
     pub was_known: bool,
 }
 
-/// `GET /v1/drain`: the drain under way, live, or the last one.
+/// The response of `GET /v1/drain`, which describes the drain in progress or the most recent drain.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainView {
     pub drain: DrainId,
     pub node: NodeId,
     pub started: UnixMillis,
-    /// The phase it is in; `None` when it has ended.
+    /// The current phase. Null if the drain has ended.
     pub phase: Option<Phase>,
     pub seconds_in_phase: f64,
-    /// Seconds until this phase ends whatever it waits for.
+    /// The number of seconds until the current phase times out.
     pub seconds_left: f64,
-    /// What it waits for, in words.
+    /// Human-readable descriptions of what the current phase is waiting for.
     pub waiting_for: Vec<String>,
-    /// Phases behind it.
+    /// The completed phases.
     pub phases: Vec<PhaseTime>,
     pub legs: Vec<LegOutcome>,
-    /// On an ingestion node.
+    /// The state of each camera. Present only on ingestion nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cameras: Vec<CameraOutcome>,
     pub viewers: u32,
-    /// Of a drain that was only asked about.
+    /// The preview of the drain. Present only in the response to a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outlook: Option<DrainOutlook>,
-    /// `Some` when it has ended.
+    /// The final record. Null until the drain has ended.
     pub record: Option<crate::DrainRecord>,
 }
 
-/// What a drain would do now: the answer to an order with `dry_run`.
+/// What a drain would do if it started now. A request with `dry_run` returns this preview.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainOutlook {
-    /// Workers' connections that move, and where to; those without a candidate wait for their camera's next owner.
+    /// The worker connections that would move, with their destinations. A connection without candidates waits for its
+    /// camera's next owner.
     pub legs: Vec<LegNotice>,
-    /// RTSP readers that cannot be told, and are cut when the workers have moved.
+    /// The number of plain RTSP readers. They cannot be notified, and are disconnected after the workers have moved.
     pub readers: u32,
-    /// Who watches cameras of this ingestion node at nodes that pull them from here: cut once, when these have another owner.
+    /// The number of readers on other nodes that watch this ingestion node's cameras. They are disconnected once, when
+    /// the cameras change owner.
     #[serde(default)]
     pub readers_elsewhere: u32,
-    /// They have this long to leave, and are then cut; seconds.
+    /// How long viewers have to leave before they are disconnected, in seconds.
     pub viewer_window: f64,
 }
 
 impl DrainView {
-    /// Of a drain that is in no phase: it has not begun, or is over.
+    /// Creates the view of a drain that has not started or has already ended.
     pub const fn in_no_phase(drain: DrainId, node: NodeId, started: UnixMillis) -> Self {
         Self {
             drain,

@@ -1,10 +1,11 @@
-//! Names of things. Each is its own type, so that a stream cannot be given where a node is asked.
+//! Validated identifiers. Each kind has its own type, so that a stream name cannot be passed where a node ID is
+//! expected.
 
 use serde::{Deserialize, Serialize};
 
-/// Why a text is no valid id.
+/// The error for a string that is not a valid identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} {text:?} is not valid: 1 to {max} characters of A-Z a-z 0-9 . _ - ~{and_slash}")]
+#[error("{what} {text:?} is not valid: use 1 to {max} characters from A-Z a-z 0-9 . _ - ~{and_slash}")]
 pub struct InvalidId {
     pub what: &'static str,
     pub text: String,
@@ -21,7 +22,7 @@ macro_rules! id {
 
         impl $name {
             /// # Errors
-            /// [`InvalidId`] when the text is empty, too long, or holds other characters than those named there.
+            /// Returns [`InvalidId`] if the text is empty, is too long, or contains a character that is not allowed.
             pub fn new(text: impl Into<String>) -> Result<Self, InvalidId> {
                 let text = text.into();
                 let fits = |c: u8| c.is_ascii_alphanumeric() || b"._-~".contains(&c) || ($slash && c == b'/');
@@ -78,50 +79,55 @@ macro_rules! id {
 }
 
 id!(
-    /// Name of the whole fleet; it prefixes every key in Redis.
+    /// The name of the whole fleet. It is the prefix of every Redis key.
     ClusterName, "cluster name", max 64, slash false
 );
 id!(
-    /// One machine: a MediaMTX server and its agent.
+    /// Identifies a node, which is a MediaMTX server together with its agent.
     NodeId, "node id", max 128, slash false
 );
 id!(
-    /// One camera, one MediaMTX path, such as `cam1` or `site/cam1`.
+    /// The MediaMTX path of one camera, such as `cam1` or `site/cam1`.
     StreamName, "stream name", max 256, slash true
 );
 id!(
-    /// An AI process that reads streams, as it names itself.
+    /// Identifies a worker, which is a process that reads streams with the client library. The worker chooses its own
+    /// ID.
     WorkerId, "worker id", max 128, slash false
 );
 id!(
-    /// One RTSP connection of a worker to one node; a fresh UUID for each.
+    /// Identifies one RTSP connection from a worker to a node. Each connection gets a new UUID.
     LegId, "leg id", max 64, slash false
 );
 impl LegId {
-    /// Its worker tells Redis or an agent how it fares ([`crate::WorkerRecord`]), unless it cannot: the library gives such legs
-    /// UUIDs of version 8 (RFC 9562, section 5.8). Of others nobody knows.
+    /// Whether the leg's worker reports its status ([`crate::WorkerRecord`]) to Redis or to an agent when it can. The
+    /// client library marks such legs with a version 8 UUID (RFC 9562, section 5.8). The status of other legs is
+    /// unknown.
     pub fn has_record(&self) -> bool {
         self.0.len() == 36 && self.0.as_bytes()[14] == b'8'
     }
 }
 
 id!(
-    /// One machine as its cloud names it, such as `i-0abc`; [`NodeId`] is how the fleet does.
+    /// The cloud provider's ID for a machine, such as `i-0abc`. The fleet identifies the same machine by its
+    /// [`NodeId`].
     InstanceId, "instance id", max 256, slash true
 );
 id!(
-    /// What a cloud starts machines from, as it names that, such as `ami-0abc`.
+    /// The cloud provider's ID for a machine image, such as `ami-0abc`.
     ImageId, "image id", max 64, slash true
 );
 id!(
-    /// One drain of one node, from order to record.
+    /// Identifies one drain of one node, from the request to the final record.
     DrainId, "drain id", max 192, slash false
 );
 id!(
-    /// One version of the fleet's settings: its number, and what tells it from another one of that number, such as `7-3fa9c2d1`.
+    /// Identifies a version of the fleet settings, such as `7-3fa9c2d1`. The suffix distinguishes versions that have
+    /// the same number.
     SettingsId, "version", max 64, slash false
 );
 id!(
-    /// One event, for removing repeats: the same event may come by pub/sub, the event log and SSE.
+    /// Identifies an event. Receivers use it to drop duplicates, because the same event can arrive through pub/sub, the
+    /// event log and SSE.
     EventId, "event id", max 256, slash false
 );

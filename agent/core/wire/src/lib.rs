@@ -1,8 +1,8 @@
-//! Everything that crosses a process boundary, versioned: ids, node reports (gossip), notices and
-//! events, registry records, and what the HTTP API says.
+//! Defines the versioned types that mtxfleet processes exchange: IDs, gossiped node reports, drain notices, events,
+//! registry records and HTTP API bodies.
 //!
-//! Pure: no sockets, no clock. JSON throughout; unknown fields are ignored on reading, so that a
-//! newer node may add some, and [`SCHEMA`] is raised when an old reader would misread a record.
+//! This crate uses no sockets and no clock. Every type is serialized as JSON. Readers ignore unknown fields, so a newer
+//! node can add fields. Increase [`SCHEMA`] only when an older reader would misinterpret a record.
 
 mod access;
 mod cameras;
@@ -46,7 +46,7 @@ pub use text::*;
 pub use units::*;
 pub use verdict::*;
 
-/// Version of the records in gossip, in Redis and in events.
+/// The schema version of gossip records, Redis records and events.
 pub const SCHEMA: u16 = 1;
 
 const fn is_zero(count: &u32) -> bool {

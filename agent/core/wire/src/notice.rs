@@ -1,17 +1,17 @@
-//! What passes between a draining node and the workers that read from it.
+//! The messages that a draining node exchanges with the workers that read from it.
 //!
 //! ```text
 //! node   --- DrainNotice (drain, deadline, legs, ranked nodes) --->  worker     phase 1
 //! node   <-- WorkerReport::Acknowledged (drain, leg) --------------  worker
-//! node   --- MoveOrder (drain, legs of this batch) --------------->  worker     phase 3
+//! node   --- MoveCommand (drain, legs of this batch) ------------->  worker     phase 3
 //!            the worker opens a leg on the next node, overlaps, closes the old one
 //! node   <-- WorkerReport::Moved (drain, leg, new leg, counters) --  worker
 //! ```
-//! An ingestion node does the same for legs that read its cameras through distribution nodes, in two moves:
-//! [`MoveReason::OwnerChanges`] and [`MoveReason::OwnerChanged`].
+//! An ingestion node uses the same messages for legs that read its cameras through distribution nodes. Those legs move
+//! twice, first with [`MoveReason::OwnerChanges`] and then with [`MoveReason::OwnerChanged`].
 //!
-//! Notices travel as [`crate::FleetEvent`]s; reports by the Redis stream named in
-//! [`crate::RegistryKeys::worker_reports`], or by `POST /v1/worker-reports` to any agent when Redis is away.
+//! Notices are sent as [`crate::FleetEvent`]s. Workers send their reports to the Redis stream
+//! [`crate::RegistryKeys::worker_reports`], or to any agent with `POST /v1/worker-reports` if Redis is unreachable.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,55 +22,58 @@ use crate::{DrainId, LegId, NodeId, StreamName, UnixMillis, WorkerId};
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Candidate {
     pub node: NodeId,
-    /// `host:port` of its RTSP server.
+    /// The `host:port` of the node's RTSP server.
     pub rtsp: String,
-    /// It has the stream open already, so a reader does not wait for a keyframe.
+    /// Whether the node already has the stream open, so that a new reader does not have to wait for a keyframe.
     pub warm: bool,
 }
 
-/// Why a leg has to move, and so which ways are open to it.
+/// The reason why a worker connection must move. The reason determines where the connection can move to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum MoveReason {
-    /// The node that it reads at goes away.
+    /// The node that the worker reads from is being drained.
     #[default]
     NodeLeaves,
-    /// The camera gets another owner, which numbers its packets anew. The one candidate is that owner: wherever else a
-    /// leg leads may still get the stream from the old one. A *bridge*, until the leg is ordered back.
+    /// The camera is moving to a new owner, which restarts the packet numbering. The new owner is the only candidate,
+    /// because other nodes may still receive the stream from the old owner. The worker uses this temporary connection
+    /// (a *bridge*) until it is asked to move back.
     OwnerChanges,
-    /// The distribution nodes get the stream from the new owner now: back to one of them.
+    /// The distribution nodes now receive the stream from the new owner, so the worker should move back to one of them.
     OwnerChanged,
-    /// The camera publishes here, and is about to be disconnected so that it publishes elsewhere. There is nothing to
-    /// move to: the leg ends with its camera's connection, and the worker comes back by itself.
+    /// The camera publishes to this node and is about to be disconnected so that it reconnects to another node. There
+    /// is no candidate to move to. The worker's connection ends with the camera's connection, and the worker reconnects
+    /// automatically.
     CameraLeaves,
 }
 
-/// One leg that will have to move.
+/// A worker connection that will have to move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LegNotice {
     pub leg: LegId,
     pub worker: WorkerId,
     pub stream: StreamName,
-    /// Healthy nodes, best first.
+    /// Healthy nodes to move to, best first.
     pub candidates: Vec<Candidate>,
     #[serde(default)]
     pub reason: MoveReason,
 }
 
-/// A node will go away: phase 1.
+/// Announces that a node is going out of service. It is sent in drain phase 1.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainNotice {
     pub drain: DrainId,
     pub node: NodeId,
-    /// After this the node disconnects who is left.
+    /// The time at which the node disconnects the remaining workers.
     pub deadline: UnixMillis,
     pub legs: Vec<LegNotice>,
 }
 
-/// Move these legs now: phase 3. Candidates are given again, since more nodes are warm by now.
+/// Asks workers to move the listed connections now. It is sent in drain phase 3. The candidates are listed again
+/// because more nodes may have opened the stream since the notice.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MoveOrder {
@@ -79,28 +82,30 @@ pub struct MoveOrder {
     pub legs: Vec<LegNotice>,
 }
 
-/// What a worker's stitch counted, since it started, on one stream.
+/// A worker's frame and handover counters for one stream, since the worker started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StitchCounters {
-    /// Access units handed to the application.
+    /// The number of access units delivered to the application.
     pub frames: u64,
     pub handovers: u64,
-    /// Handovers in which no proof of alignment was found, so that frames may be missing.
+    /// The number of handovers in which the two connections could not be proven to align, so that frames may be
+    /// missing.
     pub unproven_handovers: u64,
-    /// RTP packets known to be missing.
+    /// The number of RTP packets known to be lost.
     pub lost_packets: u64,
-    /// Access units of a second leg dropped since they had been delivered.
+    /// The number of access units from a second connection that were dropped because they had already been delivered.
     pub duplicates_dropped: u64,
-    /// Access units that came from a recording.
+    /// The number of access units that were read from a recording.
     #[serde(default)]
     pub replayed: u64,
-    /// Frames that passed while no leg delivered, as in a crash, and that no recording gave back: about, by their times.
+    /// The number of frames that were missed while no connection delivered data, for example after a crash, and were
+    /// not recovered from a recording. This is an estimate based on timestamps.
     #[serde(default)]
     pub missed_frames: u64,
 }
 
-/// What a worker tells the node it leaves.
+/// A progress report from a worker to the draining node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "report", rename_all = "snake_case")]
@@ -109,35 +114,37 @@ pub enum WorkerReport {
         drain: DrainId,
         worker: WorkerId,
         leg: LegId,
-        /// Before it moves, so that what the move cost can be told from what was lost before.
+        /// The worker's counters before the move. They separate losses caused by the move from earlier losses.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         counters: Option<StitchCounters>,
     },
-    /// The old leg is closed and nothing is missing up to the first frame of the new one.
+    /// The worker closed the old connection. No frames are missing up to the first frame of the new connection.
     Moved {
         drain: DrainId,
         worker: WorkerId,
         leg: LegId,
         new_leg: LegId,
-        /// Where to; `None` when it went through the stable URL and does not know.
+        /// The node that the worker moved to. Null if the worker connected through the stable URL and does not know the
+        /// node.
         to: Option<NodeId>,
-        /// Longest pause between two frames during the handover, less the frame interval; milliseconds.
+        /// The longest gap between two frames during the handover, minus the frame interval, in milliseconds.
         extra_pause_ms: u64,
         counters: StitchCounters,
     },
-    /// Its camera was disconnected ([`MoveReason::CameraLeaves`]), and frames come again.
+    /// The worker receives frames again after its camera was disconnected ([`MoveReason::CameraLeaves`]).
     Returned {
         drain: DrainId,
         worker: WorkerId,
         leg: LegId,
         new_leg: LegId,
-        /// So much of the stream it lacks, by the frames' own times; milliseconds. What a recording gave is not missing.
+        /// The duration of the missing video in milliseconds, based on frame timestamps. Video recovered from a
+        /// recording does not count.
         missing_ms: u64,
-        /// Between two frames before that; microseconds, 0 when it is not known.
+        /// The frame interval before the interruption, in microseconds, or 0 if it is unknown.
         frame_interval_us: u64,
         counters: StitchCounters,
     },
-    /// It could not move; the text says why. It stays until it is disconnected.
+    /// The worker could not move, for the reason given in `why`. It stays connected until the node disconnects it.
     Failed { drain: DrainId, worker: WorkerId, leg: LegId, why: String },
 }
 

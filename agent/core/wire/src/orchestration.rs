@@ -1,9 +1,10 @@
-//! What the two orchestrators show of themselves: bodies of `/v1/orchestrators` and `/v1/decisions`, and two gossip keys.
+//! The status of the two orchestrators. This module defines the bodies of `/v1/orchestrators` and `/v1/decisions`, and
+//! the values of two gossip keys.
 //!
-//! | key | said by | holds |
+//! | Key | Published by | Value |
 //! |---|---|---|
-//! | `decisions` | an orchestrator | [`DecisionsReport`]: the last of its decisions, so that every agent can show them |
-//! | `controls` | every agent | a list of [`Control`], one a role: the newest that it has heard of |
+//! | `decisions` | an orchestrator | [`DecisionsReport`]: its latest decisions, so that every agent can show them |
+//! | `controls` | every agent | the newest [`Control`] that the agent has received for each role |
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ImageId, NodeId, Role, UnixMillis};
 
-/// Plans are ordered: by the term of the orchestrator that made them, then by their number in it.
+/// Identifies a plan. Plans are ordered by the term of the orchestrator that made them, then by their number within
+/// that term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanId {
@@ -25,52 +27,53 @@ impl std::fmt::Display for PlanId {
     }
 }
 
-/// One role's orchestrator in `GET /v1/orchestrators`, as the agent that answers sees it.
+/// The orchestrator of one role, as seen by the agent that responds to `GET /v1/orchestrators`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct OrchestratorView {
     pub role: Role,
-    /// The node that acts, as far as the agent knows.
+    /// The node that currently acts as the orchestrator, if the agent knows one.
     pub leader: Option<NodeId>,
-    /// Number of its term.
+    /// The number of the leader's term.
     pub epoch: Option<u64>,
-    /// What the agent that answers is for this role.
+    /// The responding agent's status in this role's election.
     pub standing: StandingView,
-    /// Why it is that, in words; may be empty.
+    /// A human-readable explanation of `standing`. It may be empty.
     #[serde(default)]
     pub why: String,
-    /// Nobody is to decide on this role's size: no node of it has an orchestrator.
+    /// Autoscaling is off for this role, because none of its nodes has the orchestrator enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub off: bool,
-    /// The leader decides and records, and does nothing.
+    /// The leader records its decisions but does not execute them.
     #[serde(default)]
     pub dry_run: bool,
-    /// Set while the role is paused: who paused it and why.
+    /// Present while the role is paused. It says which node paused the role and why.
     #[serde(default)]
     pub paused: Option<Control>,
-    /// The last order to replace all machines.
+    /// The most recent request to replace all machines of this role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<Renewal>,
-    /// The plan that holds.
+    /// The plan that is in effect.
     #[serde(default)]
     pub plan: Option<PlanView>,
-    /// The last ones, the newest last; `GET /v1/decisions` has more of them at the orchestrator itself.
+    /// The most recent decisions, oldest first. `GET /v1/decisions` on the leader returns a longer history.
     #[serde(default)]
     pub decisions: Vec<DecisionView>,
 }
 
-/// What an agent is for a role.
+/// An agent's status in the election of a role's orchestrator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum StandingView {
-    /// Holds the lease: decides, plans, acts.
+    /// The agent holds the lease. It makes scaling decisions and executes them.
     Acting,
-    /// Redis is away, and this node alone lets the cluster grow.
+    /// Redis is unreachable. This agent is the only one that may add nodes, and it removes none.
     GrowOnly,
-    /// Could act, and another one does.
+    /// The agent is a candidate, but another agent is the leader.
     Following,
-    /// Is no candidate: of the other role, not in service, or told not to orchestrate.
+    /// The agent is not a candidate, because it has the other role, is out of service, or has the orchestrator
+    /// disabled.
     Idle,
 }
 
@@ -85,19 +88,19 @@ impl StandingView {
     }
 }
 
-/// What is wanted, as it is shown.
+/// The orchestrator's desired state for a role.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanView {
     pub id: PlanId,
-    /// Nodes that are to serve or to launch.
+    /// The desired number of nodes, counting both serving and launching nodes.
     pub size: u32,
     pub drains: Vec<PlannedDrain>,
     pub rule: String,
     pub reasons: Vec<String>,
 }
 
-/// A node that is to go, and why this one.
+/// A node that the plan drains, and the reason why it was chosen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlannedDrain {
@@ -105,45 +108,46 @@ pub struct PlannedDrain {
     pub why: String,
 }
 
-/// One decision, or several in a row that were alike: of those, the figures are the last one's.
+/// A scaling decision. Consecutive identical decisions are merged into one entry, which shows the inputs of the latest.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DecisionView {
     pub role: Role,
-    /// The node that decided, in which of its terms, and the number of the decision since its agent started.
+    /// The node that made the decision. `epoch` is its term, and `number` counts the decisions since its agent started.
     pub by: NodeId,
     pub epoch: Option<u64>,
     pub number: u64,
-    /// When it was first and last decided so, and how often.
+    /// When the decision was first made. `last` is when it was last repeated, and `count` is how often it was made.
     pub first: UnixMillis,
     pub last: UnixMillis,
     pub count: u64,
     pub effect: DecisionEffect,
     pub outcome: OutcomeView,
-    /// Which part of the policy had the last word: `range`, `load`, `cpu`, `window`, `hold`, `underway`, `schedule`.
+    /// The policy rule that determined the outcome: `range`, `load`, `cpu`, `window`, `hold`, `underway` or `schedule`.
     pub rule: String,
-    /// What the load asks for now, before windows and steps, within the range.
+    /// The number of nodes that the current load requires, limited to the policy's range. Stabilization windows and
+    /// step limits are not applied.
     pub wanted: u32,
     pub inputs: InputsView,
-    /// The one that decided first.
+    /// The reasons for the decision. The deciding reason comes first.
     pub reasons: Vec<String>,
-    /// Nodes chosen to be drained, each with its reason.
+    /// The nodes chosen to be drained, each with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub victims: Vec<PlannedDrain>,
 }
 
-/// What becomes of a decision.
+/// Whether a decision is executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum DecisionEffect {
-    /// It is carried out.
+    /// The decision is executed.
     Live,
-    /// `dry_run`: recorded only.
+    /// The decision is only recorded, because `dry_run` is set.
     DryRun,
-    /// The role is paused: recorded only.
+    /// The decision is only recorded, because the role is paused.
     Paused,
-    /// Redis is away: only growing is carried out.
+    /// Redis is unreachable, so only decisions that add nodes are executed.
     GrowOnly,
 }
 
@@ -152,7 +156,7 @@ pub enum DecisionEffect {
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum OutcomeView {
     Nothing,
-    /// `cancel` drains end and their nodes serve again; `launch` nodes are new.
+    /// Add capacity by cancelling `cancel` drains and launching `launch` new nodes.
     Grow {
         cancel: u32,
         launch: u32,
@@ -163,7 +167,7 @@ pub enum OutcomeView {
 }
 
 impl OutcomeView {
-    /// As metrics and tables call it.
+    /// Returns the name used in metrics and tables.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Nothing => "nothing",
@@ -173,38 +177,40 @@ impl OutcomeView {
     }
 }
 
-/// The cluster as it was counted for a decision.
+/// The node counts and load measurements on which a decision was based.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct InputsView {
     pub serving: u32,
     pub launching: u32,
     pub draining: u32,
-    /// Of those draining, how many the orchestrator could put back into service.
+    /// The number of draining nodes that the orchestrator could return to service.
     pub cancellable: u32,
     pub unhealthy: u32,
     pub loads: Vec<MetricView>,
-    /// Mean share of all cores in use over the serving nodes; `None` when one of them did not say.
+    /// The mean CPU utilization of the serving nodes, as a fraction of all cores. Null if any serving node did not
+    /// report it.
     pub cpu: Option<f64>,
-    /// Seconds from a launch to its first reader, as measured; `None` when the configuration's is taken.
+    /// The measured time from launching a node to its first reader, in seconds. Null if the configured value is used
+    /// instead.
     pub lead_seconds: Option<f64>,
 }
 
-/// One metric over the whole cluster.
+/// One load metric, summed over the nodes of a role.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MetricView {
-    /// `cameras`, `readers`, `inbound`, `outbound` (bits per second).
+    /// The metric's name: `cameras`, `readers`, `inbound` or `outbound`. The last two are in bits per second.
     pub metric: String,
-    /// The sum of what is known.
+    /// The sum of the reported values.
     pub known: f64,
-    /// Nodes that did not say.
+    /// The number of nodes that did not report the metric.
     pub missing: u32,
-    /// What one node carries.
+    /// The capacity of one node for this metric.
     pub per_node: f64,
 }
 
-/// Gossip key `decisions`.
+/// An orchestrator's recent decisions, published under the gossip key `decisions`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DecisionsReport {
@@ -212,62 +218,63 @@ pub struct DecisionsReport {
     pub epoch: Option<u64>,
     #[serde(default)]
     pub dry_run: bool,
-    /// The newest last.
+    /// The decisions, oldest first.
     pub decisions: Vec<DecisionView>,
 }
 
-/// Whether a role is paused: a register with a version, which every agent keeps and passes on. The highest
-/// ([`Control::version`], [`Control::by`]) wins, so it needs no Redis and outlives whoever set it.
+/// Whether autoscaling is paused for a role. Every agent stores and gossips this value, and the copy with the highest
+/// (`version`, `by`) pair wins. The value therefore needs no Redis and survives the loss of the node that set it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Control {
     pub role: Role,
     pub paused: bool,
     pub version: u64,
-    /// The node whose agent took the order.
+    /// The node whose agent received the request.
     pub by: NodeId,
     #[serde(default)]
     pub why: String,
     pub at: UnixMillis,
-    /// Another register, which is passed on with this one and has a version of its own.
+    /// The role's renewal request. It is gossiped with this value but has its own version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<Renewal>,
 }
 
 impl Control {
-    /// Whether this one is newer than `other`.
+    /// Whether this value is newer than `other`.
     pub fn beats(&self, other: &Self) -> bool {
         (self.version, &self.by) > (other.version, &other.by)
     }
 }
 
-/// Body of `POST /v1/pause` and `POST /v1/resume`.
+/// The body of `POST /v1/pause` and `POST /v1/resume`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ControlOrder {
     pub role: Role,
-    /// For the record.
+    /// A free-text reason, which is stored with the request.
     #[serde(default)]
     pub why: String,
 }
 
-/// An order to replace all machines of a role, one after the other.
+/// A request to replace all machines of a role, one at a time.
 ///
-/// It is counted, and no clock asked: a machine keeps the version of the last order that was there when it joined
-/// ([`crate::LoadReport::joined_after`]), and goes when that is below [`Renewal::since`]. Where the order names an image, the
-/// machines' own count ([`Renewal::old_images`]).
+/// Renewals use version numbers instead of clocks. Each machine remembers the renewal version that was current when it
+/// joined (`joined_after` in its load report), and is replaced if that version is lower than `since`. If the request
+/// names an image, machines are selected by their image instead (see `old_images`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Renewal {
     pub version: u64,
-    /// The version that began it; stopping and going on leave it as it is.
+    /// The version that started this renewal. Stopping and continuing the renewal do not change it.
     pub since: u64,
     pub stopped: bool,
-    /// Machines of these go, whenever they joined. One that nobody had when it was ordered is newer, whatever was ordered.
+    /// Machines with one of these images are replaced, regardless of when they joined. An image that no machine had at
+    /// the time of the request is considered new, even if the request named a different image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_images: Option<BTreeSet<ImageId>>,
-    /// The node whose agent took the order.
+    /// The node whose agent received the request.
     pub by: NodeId,
     #[serde(default)]
     pub why: String,
@@ -275,14 +282,15 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Whether this one is newer than `other`, or the same as it was before an agent passed it on that knows no images.
+    /// Whether this value is newer than `other`. For equal versions, the copy with `old_images` wins, because older
+    /// agents drop that field when they relay the value.
     pub fn beats(&self, other: &Self) -> bool {
         let (own, others) = (self.old_images.is_some(), other.old_images.is_some());
         (self.version, &self.by, own) > (other.version, &other.by, others)
     }
 }
 
-/// Body of `POST /v1/renew`.
+/// The body of `POST /v1/renew`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -290,10 +298,11 @@ pub struct RenewalOrder {
     pub role: Role,
     #[serde(default)]
     pub step: RenewalStep,
-    /// To begin with: machines that have it stay, and those of others go. An agent that does not know this refuses the order.
+    /// For the `begin` step: keep the machines that have this image and replace the others. Agents that do not support
+    /// this field reject the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageId>,
-    /// For the record.
+    /// A free-text reason, which is stored with the request.
     #[serde(default)]
     pub why: String,
 }
@@ -302,12 +311,12 @@ pub struct RenewalOrder {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum RenewalStep {
-    /// All machines that are there now.
+    /// Start replacing all machines that currently exist.
     #[default]
     Begin,
-    /// One that drains already goes; no other does.
+    /// Stop the renewal. A machine that is already draining is still replaced.
     Stop,
-    /// Those that are left of the order that was stopped.
+    /// Resume a stopped renewal with the remaining machines.
     Continue,
 }
 

@@ -1,65 +1,69 @@
-//! What recordings of a stream there are, and where: body of `GET /v1/recordings/{stream}`.
+//! The response of `GET /v1/recordings/{stream}`, which lists a stream's recordings and the nodes that store them.
+//! Workers use it to recover missed frames.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, StreamName, UnixMillis};
 
-/// Beside a worker's token, for recordings: its login as in `Authorization`; empty where it has none, or was not asked for it yet.
+/// The header that carries a worker's stream credentials in requests for recordings, alongside its API token. The value
+/// has the format of `Authorization`. It is empty if the worker has no credentials or has not been challenged for them
+/// yet.
 pub const LOGIN_HEADER: &str = "mtxfleet-login";
-/// And what stands behind the stream's URL, such as `token=...`.
+/// The header that carries the query string of the worker's stream URL, such as `token=...`, in requests for
+/// recordings.
 pub const QUERY_HEADER: &str = "mtxfleet-query";
 
-/// The recordings of one stream, of all ingestion nodes that answered.
+/// The recordings of one stream on all ingestion nodes that responded.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RecordingsView {
     pub stream: StreamName,
-    /// By begin. Spans of two nodes may overlap, when the camera was moved from one to the other.
+    /// The recorded spans, sorted by start time. Spans from two nodes can overlap if the camera moved between them.
     pub spans: Vec<RecordedSpan>,
-    /// The files of those nodes whose agents read them, by begin.
+    /// The recording files, sorted by start time. Only nodes whose agent can read the files list them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub segments: Vec<RecordedSegment>,
-    /// What time it was at the nodes that answered: theirs may be hours from the reader's.
+    /// The current time on each node that responded. A node's clock can differ from the reader's clock by hours.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clocks: Vec<NodeClock>,
-    /// Ingestion nodes that could not be asked: their recordings, if any, are missing here.
+    /// Ingestion nodes that could not be queried. Their recordings are missing from this response.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered: Vec<UnansweredNode>,
 }
 
-/// A file of a recording. Of the frames in it, and in those of the same run, each follows the one before.
+/// One recording file. Frames are contiguous within a file and across the files of the same run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RecordedSegment {
     pub node: NodeId,
-    /// Another one whenever recording began anew.
+    /// Identifies an uninterrupted recording run. The value changes whenever recording restarts.
     pub run: String,
-    /// Place in its run.
+    /// The position of the file within its run.
     pub number: u64,
-    /// By the node's clock.
+    /// The start time, according to the node's clock.
     pub start: UnixMillis,
 }
 
-/// A piece of recording without a hole, on one node.
+/// A continuous span of recorded video on one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RecordedSpan {
     pub node: NodeId,
-    /// By the node's clock, which dates the pictures.
+    /// The start time, according to the node's clock. The same clock timestamps the frames.
     pub start: UnixMillis,
-    /// How long it is by now: it may still grow.
+    /// The current duration in seconds. It grows while the node is still recording.
     pub seconds: f64,
 }
 
 impl RecordedSpan {
-    /// By the node's clock.
+    /// Returns the end time, according to the node's clock.
     pub fn end(&self) -> UnixMillis {
-        // A negative or absurd figure counts as an empty span.
+        // A negative or NaN duration counts as an empty span.
         UnixMillis(self.start.0.saturating_add((self.seconds.max(0.0) * 1000.0) as u64))
     }
 }
 
-/// A node's clock, when it was asked.
+/// The time on a node's clock when the node was queried.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeClock {

@@ -1,4 +1,5 @@
-//! Who was refused lately, and why: a camera that no node lets in looks else like one that has gone.
+//! Tracks clients that recently failed authentication, and the reason. Without this information, a camera that every
+//! node rejects would look the same as a camera that is offline.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,35 +8,36 @@ use serde::{Deserialize, Serialize};
 
 use crate::Mono;
 
-/// Whoever tries no more for so long has given up.
+/// A client that has not retried for this long is forgotten.
 const LATELY: Duration = Duration::from_secs(300);
-/// Once is a slip of somebody's fingers. Who logs in over RTSP asks without a login first.
+/// A client is reported after this many failures. A single failure may be a typo, and RTSP clients always send their
+/// first request without credentials.
 const OFTEN: u32 = 4;
 const KEPT: usize = 1000;
 const TOLD: usize = 50;
-/// Characters of what a stranger chooses.
+/// The maximum length, in characters, of a stream or user name supplied by an unauthenticated client.
 const LONGEST: usize = 200;
 
-/// Somebody wants in.
+/// A client's attempt to publish or read a stream.
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt<'a> {
     pub address: &'a str,
     pub publishes: bool,
     pub stream: &'a str,
-    /// Empty: without a login.
+    /// The user name, or an empty string if the client sent no credentials.
     pub user: &'a str,
 }
 
-/// Somebody who is refused again and again.
+/// A client that repeatedly fails authentication.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Refusal {
     pub stream: String,
-    /// Who wants what, and as whom, in words.
+    /// A human-readable description of the client's address, its action and its user name.
     pub why: String,
 }
 
-/// By address, whether he publishes, and stream.
+/// Recent authentication failures, keyed by client address, whether the client publishes, and stream.
 #[derive(Debug, Default)]
 pub struct Refusals(BTreeMap<(String, bool, String), Refused>);
 
@@ -43,12 +45,13 @@ pub struct Refusals(BTreeMap<(String, bool, String), Refused>);
 struct Refused {
     at: Mono,
     times: u32,
-    /// `None`: never with a login.
+    /// The user name and the reason for the last failure, or `None` if the client never sent credentials.
     how: Option<String>,
 }
 
 impl Refusals {
-    /// `refused` says what is wrong with the user's login; `None`: he was let in.
+    /// Records the result of an attempt. `refused` describes what is wrong with the credentials, or is `None` if the
+    /// client was accepted.
     pub fn note(&mut self, now: Mono, attempt: Attempt<'_>, refused: Option<&str>) {
         let short = |text: &str| text.chars().filter(|c| !c.is_control()).take(LONGEST).collect::<String>();
         let who = (attempt.address.to_owned(), attempt.publishes, short(attempt.stream));
@@ -67,7 +70,7 @@ impl Refusals {
         let often = self.0.iter().filter(|(_, refused)| now.since(refused.at) < LATELY && refused.times >= OFTEN);
         let told = often.take(TOLD).map(|((address, publishes, stream), Refused { how, .. })| {
             let (does, how) =
-                (if *publishes { "publish" } else { "watch" }, how.as_deref().unwrap_or("without a login"));
+                (if *publishes { "publish" } else { "watch" }, how.as_deref().unwrap_or("without credentials"));
             Refusal { stream: stream.clone(), why: format!("{address} wants to {does} it {how}") }
         });
         told.collect()
@@ -86,7 +89,7 @@ mod tests {
             ["", "cam"].into_iter().for_each(|user| refusals.note(now, attempt(user), Some("with a wrong password")));
             refusals.often(now).into_iter().map(|refusal| refusal.why).collect::<Vec<_>>()
         };
-        assert_eq!(tries(), Vec::<String>::new(), "once is nothing");
+        assert_eq!(tries(), Vec::<String>::new(), "a single failure is not reported");
         assert_eq!(tries(), ["10.1.1.20 wants to publish it as cam, with a wrong password"]);
         assert_eq!(refusals.often(now + LATELY), []);
         refusals.note(now, attempt("cam"), None);

@@ -1,4 +1,5 @@
-//! What stands in Redis, and under which keys. `docs/ref/registry.md` is this page for operators.
+//! The Redis keys of the registry and the records stored under them. Agents and workers both use these definitions.
+//! `docs/ref/registry.md` documents the same layout for operators.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +8,8 @@ use crate::{
     StreamName, UnixMillis, WorkerId,
 };
 
-/// Every key and channel of one cluster. All are in one hash slot (`{cluster}`), so that scripts run on Redis Cluster.
+/// Builds the names of one cluster's Redis keys and channels. All names share the hash tag `{cluster}`, so that
+/// multi-key scripts work on Redis Cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistryKeys {
     prefix: String,
@@ -22,92 +24,97 @@ impl RegistryKeys {
         format!("{}:{name}", self.prefix)
     }
 
-    /// A table that only orchestrators write, such as `decisions`.
+    /// The key of a table that only orchestrators write, such as `decisions`.
     pub fn table(&self, name: &str) -> String {
         self.key(name)
     }
 
-    /// String: [`crate::SCHEMA`].
+    /// The key of a string that holds [`crate::SCHEMA`].
     pub fn schema(&self) -> String {
         self.key("schema")
     }
 
-    /// Hash: node id to [`NodeRecord`].
+    /// The key of the hash that maps each node ID to its [`NodeRecord`].
     pub fn nodes(&self) -> String {
         self.key("nodes")
     }
 
-    /// Hash: stream to [`StreamRecord`].
+    /// The key of the hash that maps each stream name to its [`StreamRecord`].
     pub fn streams(&self) -> String {
         self.key("streams")
     }
 
-    /// Hash: leg to [`LegRecord`].
+    /// The key of the hash that maps each leg ID to its [`LegRecord`].
     pub fn legs(&self) -> String {
         self.key("legs")
     }
 
-    /// Hash: [`worker_field`] to [`WorkerRecord`].
+    /// The key of the hash that maps each [`worker_field`] to its [`WorkerRecord`].
     pub fn workers(&self) -> String {
         self.key("workers")
     }
 
-    /// Hash of one worker's checkpoint of one stream: `epoch` of the claim, `holder`, `record`, a
-    /// [`crate::Checkpoint`], and `written`, the epoch that wrote it.
+    /// The key of the hash that holds one worker's checkpoint for one stream. The fields `epoch` and `holder` identify
+    /// the current claim, `record` is the [`crate::Checkpoint`], and `written` is the epoch that wrote the record.
     pub fn checkpoint(&self, worker: &WorkerId, stream: &StreamName) -> String {
         self.key(&format!("checkpoint:{}", worker_field(worker, stream)))
     }
 
-    /// String, gone after [`crate::CHECKPOINT_KEPT`]: when an agent found that Redis had lost everything, in milliseconds since
-    /// 1970. A worker without a checkpoint may have had one before that.
+    /// The key of a string that records when an agent found that Redis had lost all its data, in milliseconds since the
+    /// Unix epoch. A worker that has no checkpoint may have had one before that time. The key expires after
+    /// [`crate::CHECKPOINT_TTL`].
     pub fn emptied(&self) -> String {
         self.key("emptied")
     }
 
-    /// Hash: stream to a JSON object of its camera, where `cameras.redis` is set. Written by the operator only.
+    /// The key of the hash that maps each stream name to a JSON object that describes its camera. It is read if
+    /// `cameras.redis` is set, and only the operator writes it.
     pub fn cameras(&self) -> String {
         self.key("cameras")
     }
 
-    /// Hash: node id to [`DrainSlot`], one for each drain under way. Written only by the admission scripts.
+    /// The key of the hash that maps each draining node's ID to its [`DrainSlot`]. Only the admission scripts write it.
     pub fn drains_under_way(&self) -> String {
         self.key("drains-under-way")
     }
 
-    /// Capped stream, field `record`: [`DrainRecord`] of each drain that ended.
+    /// The key of the capped stream of finished drains. The field `record` of each entry holds a [`DrainRecord`].
     pub fn drain_records(&self) -> String {
         self.key("drain-records")
     }
 
-    /// Hash with an expiry, gone when nobody holds it: `node`, `run`, `epoch` of a role's orchestrator. Written only by
-    /// the lease script.
+    /// The key of the expiring hash that holds the `node`, `run` and `epoch` of a role's orchestrator. The key is
+    /// absent while no node holds the lease. Only the lease script writes it.
     pub fn lease(&self, role: crate::Role) -> String {
         self.key(&format!("lease:{role}"))
     }
 
-    /// Hash: `epoch`, `run` and `node` of the latest term of a role, and `history`, Redis's own replication id when it
-    /// was given. Never expires. Writes of an orchestrator are checked against it.
+    /// The key of the hash that holds the `epoch`, `run` and `node` of a role's latest term. Its field `history` is the
+    /// Redis replication ID at the time that the term was granted. The key never expires, and an orchestrator's writes
+    /// are checked against it.
     pub fn term(&self, role: crate::Role) -> String {
         self.key(&format!("term:{role}"))
     }
 
-    /// Pub/sub channel: [`crate::FleetEvent`].
+    /// The name of the pub/sub channel that carries [`crate::FleetEvent`]s.
     pub fn events(&self) -> String {
         self.key("events")
     }
 
-    /// Capped stream, field `event`: the same [`crate::FleetEvent`]s, for who was away.
+    /// The key of the capped stream from which subscribers read the events that they missed. The field `event` of each
+    /// entry holds a [`crate::FleetEvent`].
     pub fn event_log(&self) -> String {
         self.key("event-log")
     }
 
-    /// Capped stream, field `report`: [`crate::WorkerReport`].
+    /// The key of the capped stream of worker reports. The field `report` of each entry holds a
+    /// [`crate::WorkerReport`].
     pub fn worker_reports(&self) -> String {
         self.key("worker-reports")
     }
 }
 
-/// Under which field of [`RegistryKeys::workers`] a worker's record of one stream stands: `WORKER/STREAM`.
+/// Returns `WORKER/STREAM`, the field of [`RegistryKeys::workers`] that holds a worker's record for one stream.
 pub fn worker_field(worker: &WorkerId, stream: &StreamName) -> String {
     format!("{worker}/{stream}")
 }
@@ -128,12 +135,13 @@ pub struct NodeRecord {
 pub struct StreamRecord {
     pub stream: StreamName,
     pub owner: NodeId,
-    /// `rtsp://host:port/path` at the owner.
+    /// The stream's URL on its owner, as `rtsp://host:port/path`.
     pub url: String,
     pub flowing: bool,
     pub bitrate: Option<Bitrate>,
     pub since: UnixMillis,
-    /// As [`crate::StreamReport::claim`]: of two owners that deliver, the record of the higher one stays.
+    /// The generation of the ownership claim (see [`crate::StreamReport::claim`]). If two nodes receive the stream, the
+    /// record with the higher claim is kept.
     #[serde(default)]
     pub claim: u64,
 }
@@ -147,26 +155,28 @@ pub struct LegRecord {
     pub node: NodeId,
 }
 
-/// Written by the worker itself.
+/// A worker's status for one stream, as reported by the worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct WorkerRecord {
     pub worker: WorkerId,
     pub stream: StreamName,
     pub counters: StitchCounters,
-    /// RTSP connections that deliver.
+    /// The number of RTSP connections that are delivering data.
     #[serde(default)]
     pub legs: usize,
-    /// Longest pause between two frames in the last handover, less the frame interval; `None` before the first.
+    /// The longest gap between two frames during the last handover, minus the frame interval, in milliseconds. Absent
+    /// before the first handover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_pause_ms: Option<u64>,
-    /// How far it is behind its camera; `None` unless it reads a recording, or its application does not keep up.
+    /// How far the worker lags behind the camera, in milliseconds. Present only while the worker reads a recording or
+    /// its application cannot keep up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backlog_ms: Option<u64>,
     pub updated: UnixMillis,
 }
 
-/// A drain that was admitted and has not ended.
+/// A drain that the registry has admitted and that is still in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainSlot {
@@ -184,19 +194,19 @@ pub enum DrainOutcome {
     Cancelled,
 }
 
-/// Seconds spent in one phase.
+/// The time that a drain spent in one phase.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PhaseTime {
     pub phase: Phase,
     pub seconds: f64,
-    /// It ended at its deadline, still waiting for what `waiting_for` says.
+    /// Whether the phase reached its deadline while still waiting for the items in `waiting_for`.
     pub timed_out: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_for: Vec<String>,
 }
 
-/// A worker's leg in the record of a drain.
+/// What happened to one worker connection during a drain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LegOutcome {
@@ -205,12 +215,14 @@ pub struct LegOutcome {
     pub stream: StreamName,
     pub acknowledged: bool,
     pub how: LegEnd,
-    /// As its worker reported them; `None` when it did not.
+    /// The counters that the worker reported. Null if it reported none.
     pub counters: Option<StitchCounters>,
-    /// RTP packets that its worker lost from the notice to the end of its move; `None` when it did not say.
+    /// The number of RTP packets that the worker lost between the drain notice and the end of its move. Absent if the
+    /// worker did not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_packets: Option<u64>,
-    /// Frames that it missed in the same time, while it had no connection and no recording gave them back.
+    /// The number of frames that the worker missed in the same period because it had no connection, excluding frames
+    /// recovered from a recording.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missed_frames: Option<u64>,
     pub extra_pause_ms: Option<u64>,
@@ -220,17 +232,17 @@ pub struct LegOutcome {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum LegEnd {
-    /// Still connected (only in a record shown while the drain runs, or of one that was cancelled).
+    /// The worker is still connected. This occurs only while the drain is in progress or if it was cancelled.
     Here,
-    /// It left by itself; `Some` when it said where to.
+    /// The worker left voluntarily. The value is its new node, if the worker reported it.
     Moved(Option<NodeId>),
-    /// Disconnected at the deadline, to come back through the stable URL.
+    /// The node disconnected the worker at the deadline. The worker reconnects through the stable URL.
     Disconnected,
-    /// Its camera was sent to another ingestion node, and its connection ended with the camera's.
+    /// The camera was moved to another ingestion node, and the worker's connection ended with the camera's connection.
     CameraLeft,
 }
 
-/// How an ingestion node gets a camera.
+/// How an ingestion node receives a camera's stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -241,20 +253,22 @@ pub enum CameraSource {
     Pushed,
 }
 
-/// A camera in the record of an ingestion node's drain.
+/// What happened to one camera during the drain of an ingestion node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CameraOutcome {
     pub stream: StreamName,
     pub source: CameraSource,
     pub how: CameraEnd,
-    /// Pushed: from its disconnection until another node had it; milliseconds.
+    /// For a pushed camera, the time from its disconnection until another node received its stream, in milliseconds.
     #[serde(default)]
     pub away_ms: Option<u64>,
-    /// Pushed: frames that the camera itself did not send while it was away, by its workers' frame interval.
+    /// For a pushed camera, the number of frames that it did not send while disconnected. This is estimated from the
+    /// frame interval that its workers reported.
     #[serde(default)]
     pub frames_not_sent: Option<u64>,
-    /// Pushed: frames that passed, by its workers' word, beside those: sent to the new owner before a worker read again.
+    /// For a pushed camera, the number of further frames that workers reported missing. The camera sent these frames to
+    /// its new owner before the workers reconnected.
     #[serde(default)]
     pub frames_missed: Option<u64>,
 }
@@ -263,15 +277,16 @@ pub struct CameraOutcome {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum CameraEnd {
-    /// It is still here (only while the drain runs, or in one that was cancelled).
+    /// The camera is still on the draining node. This occurs only while the drain is in progress or if it was
+    /// cancelled.
     Here,
-    /// That node has it now.
+    /// The camera moved to this node.
     At(NodeId),
-    /// Disconnected here, and seen nowhere else in time.
+    /// The camera was disconnected and did not appear on another node in time.
     NotSeenElsewhere,
 }
 
-/// What a drain did, kept in Redis and shown by `mtxfleet drain --wait` at its end.
+/// The result of a drain. It is stored in Redis and printed by `mtxfleet drain --wait`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainRecord {
@@ -280,13 +295,13 @@ pub struct DrainRecord {
     pub node: NodeId,
     pub reason: String,
     pub forced: bool,
-    /// The machine was to stay when drained.
+    /// Whether the machine was to keep running after the drain.
     #[serde(default)]
     pub keep: bool,
-    /// Somebody ordered it, and neither a plan nor a replacement.
+    /// Whether the drain was requested manually, and not by a scaling plan or a replacement.
     #[serde(default)]
     pub by_hand: bool,
-    /// Who that was; `None` where nobody did, and from an agent that did not say.
+    /// The source of a manual request. Absent for automatic drains and in records from older agents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ordered_by: Option<OrderedBy>,
     pub outcome: DrainOutcome,
@@ -294,18 +309,19 @@ pub struct DrainRecord {
     pub ended: UnixMillis,
     pub phases: Vec<PhaseTime>,
     pub legs: Vec<LegOutcome>,
-    /// Legs that have ended beside those: a client that connects anew all the time makes more than are listed.
+    /// The number of finished connections omitted from `legs`. A client that reconnects constantly can exceed the limit
+    /// of that list.
     #[serde(default, skip_serializing_if = "crate::is_zero")]
     pub legs_more: u32,
-    /// RTSP readers without a leg id, which cannot be told, and were disconnected.
+    /// The number of plain RTSP readers that were disconnected. These readers have no leg ID and cannot be notified.
     pub readers_disconnected: u32,
-    /// Viewers that left by themselves, and those disconnected.
+    /// The number of viewers that left voluntarily. `viewers_disconnected` counts the rest.
     pub viewers_left: u32,
     pub viewers_disconnected: u32,
-    /// On an ingestion node.
+    /// What happened to each camera. Present only for ingestion nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cameras: Vec<CameraOutcome>,
-    /// Seconds from the order (or the agent's restart since) until the last load balancer was first told `drain`; `None`
-    /// when none polls, or not all of them asked again.
+    /// The number of seconds from the drain request, or from a later restart of the agent, until every load balancer
+    /// had received `drain`. Null if no load balancer polls the node, or if some did not poll again.
     pub out_of_balancer_seconds: Option<f64>,
 }

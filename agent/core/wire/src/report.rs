@@ -1,18 +1,19 @@
-//! What a node says of itself in gossip: the **node report**.
+//! The node report, which is the state that each node publishes about itself through gossip. It is split into these
+//! keys:
 //!
-//! | key | changes | holds |
+//! | Key | Updated | Value |
 //! |---|---|---|
 //! | `facts` | at start | [`NodeFacts`] |
 //! | `load` | every second | [`LoadReport`] |
-//! | `streams/0` .. `streams/f` | when they change | a list of [`StreamReport`], by hash of the name |
+//! | `streams/0` .. `streams/f` | when a stream changes | a list of [`StreamReport`], sharded by the hash of the name |
 //! | `drain` | while draining | [`DrainReport`] |
 //! | `terms` | when an orchestrator changes | [`crate::TermsReport`] |
-//! | `plan` | when an orchestrator wants something else | the plan of crate `leader` |
-//! | `decisions` | when an orchestrator decided something else | [`crate::DecisionsReport`] |
+//! | `plan` | when an orchestrator's plan changes | a `Plan` from the `leader` crate |
+//! | `decisions` | when an orchestrator's decision changes | [`crate::DecisionsReport`] |
 //! | `controls` | when a role is paused or resumed | a list of [`crate::Control`] |
-//! | `settings` | when the fleet's settings change | [`crate::SettingsReport`] |
+//! | `settings` | when the fleet settings change | [`crate::SettingsReport`] |
 //!
-//! A figure that is missing is `None`: unknown, never zero.
+//! A metric that is `None` is unknown. Never treat it as zero.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,19 +25,20 @@ use crate::{
     WorkerId,
 };
 
-/// chitchat panics on values over 65,535 bytes; a value longer than this is refused before it is set.
+/// The maximum size of a gossip value, in bytes. Larger values are rejected before they reach chitchat, which panics
+/// above 65,535 bytes.
 pub const MAX_GOSSIP_VALUE: usize = 60_000;
 
-/// Number of `streams/` keys that a node's streams are spread over.
+/// The number of `streams/` gossip keys across which a node's streams are sharded.
 pub const STREAM_SHARDS: u8 = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Cameras publish here, or it pulls them.
+    /// The node receives streams from cameras, which either publish to it or are pulled by it.
     Ingestion,
-    /// Viewers and AI workers read here.
+    /// The node serves streams to viewers and AI workers.
     Distribution,
 }
 
@@ -59,12 +61,12 @@ impl std::fmt::Display for Role {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
-    /// In service.
+    /// The node is in service.
     #[default]
     Active,
-    /// On its way out; serves what it has, takes nothing new.
+    /// The node is leaving service. It keeps serving existing connections but gets no new ones.
     Draining,
-    /// Out of service: drained, or confirmed dead by others.
+    /// The node is out of service, because it was drained or other nodes confirmed that it is dead.
     Offline,
 }
 
@@ -84,40 +86,42 @@ impl std::fmt::Display for NodeState {
     }
 }
 
-/// What does not change while a node's agent runs, but for `tls`.
+/// A node's static properties. Only `tls` can change while the agent runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeFacts {
     pub schema: u16,
     pub role: Role,
-    /// Availability zone or rack, empty when unknown.
+    /// The availability zone or rack. Empty if unknown.
     pub zone: String,
-    /// `host:port` where other nodes and workers reach this node's RTSP server.
+    /// The `host:port` at which other nodes and workers reach this node's RTSP server.
     pub rtsp: String,
-    /// `http://host:port` of this node's agent.
+    /// The base URL of this node's agent, as `http://host:port`.
     pub http: String,
-    /// `ip:port` of its gossip, so that a newcomer finds the fleet in the registry.
+    /// The node's gossip address, as `ip:port`. New nodes read it from the registry to join the fleet.
     #[serde(default)]
     pub gossip: String,
-    /// Port at the same host where load balancers ask the agent; 0 from one that does not say.
+    /// The port, on the same host, on which the agent answers load balancer checks. 0 if the agent does not report it.
     #[serde(default)]
     pub agent_check: u16,
-    /// Version of mtxfleet.
+    /// The version of mtxfleet.
     pub version: String,
     pub started: UnixMillis,
-    /// What the cloud calls this machine; `None` where no cloud started it.
+    /// The machine's cloud instance ID. Absent if the machine is not a cloud instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<InstanceId>,
-    /// What it was started from, where the cloud says so.
+    /// The image from which the machine was launched, if the cloud reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageId>,
-    /// Its agent takes a credential that only agents have; one of before it had that wants a worker's.
+    /// Whether the agent accepts the credential that only agents have. Older agents require a worker's credential
+    /// instead.
     #[serde(default)]
     pub knows_agents: bool,
-    /// Its systemd units are `mtxfleet@UNIT` and `mediamtx@UNIT`; empty: they are `mtxfleet` and `mediamtx`.
+    /// The instance name of the node's systemd units, `mtxfleet@UNIT` and `mediamtx@UNIT`. If it is empty, the units
+    /// are `mtxfleet` and `mediamtx`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub unit: String,
-    /// Where its agent's configuration is, if not where those units have it.
+    /// The path of the agent's configuration file, if it differs from the default for those units.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub config: String,
     #[serde(default, skip_serializing_if = "NodeTls::is_none")]
@@ -125,7 +129,7 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// Where other agents reach its agent.
+    /// Returns the URL at which other agents reach this node's agent. It uses HTTPS if the agent offers TLS.
     pub fn agent_url(&self) -> String {
         let url = self.http.trim_end_matches('/');
         match url.strip_prefix("http://").filter(|_| self.tls.agent.is_some()) {
@@ -135,20 +139,22 @@ impl NodeFacts {
     }
 }
 
-/// How the fleet's other machines reach a node through TLS. A certificate is named by its SHA-256, in hexadecimal.
+/// The TLS endpoints that a node offers to other machines in the fleet. Certificates are identified by their SHA-256
+/// fingerprint in hexadecimal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct NodeTls {
-    /// The certificate that its agent shows to whoever begins with TLS at the port of `http`.
+    /// The fingerprint of the certificate that the agent presents to TLS clients on its HTTP port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rtsps: Option<Rtsps>,
-    /// HLS, WHEP and RTMP speak nothing else.
+    /// Whether HLS, WHEP and RTMP are served only over TLS.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub players: bool,
-    /// The certificates that it has made of the cluster's key, for HAProxy, which trusts none by its hash.
+    /// The certificates that the node derived from the cluster key, in PEM format. HAProxy needs them because it cannot
+    /// pin a fingerprint.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub pem: String,
 }
@@ -159,152 +165,159 @@ impl NodeTls {
     }
 }
 
-/// Where a node's MediaMTX serves RTSP through TLS.
+/// The endpoint on which a node's MediaMTX serves RTSP over TLS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Rtsps {
-    /// At the host of `rtsp`.
+    /// The port, on the same host as the node's `rtsp` address.
     pub port: u16,
-    /// The certificate that it shows.
+    /// The fingerprint of the certificate that MediaMTX presents.
     pub fingerprint: String,
 }
 
-/// How the node's MediaMTX answers its agent.
+/// The result of the agent's latest request to its MediaMTX.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case", tag = "is", content = "why")]
 pub enum ServerHealth {
-    /// Not asked yet.
+    /// The agent has not polled MediaMTX yet.
     #[default]
     Unknown,
     Up,
-    /// No connection, or no answer in time.
+    /// The connection failed or the request timed out.
     Away(String),
-    /// It answers, but not as MediaMTX should (401, 404, HTML, half a JSON): the text says what.
+    /// MediaMTX sent an unexpected response, such as 401, 404, HTML or truncated JSON. The text has the details.
     Odd(String),
 }
 
-/// The part of a report that is new every second.
+/// A node's state and load, which it gossips every second.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LoadReport {
     pub state: NodeState,
     pub server: ServerHealth,
-    /// Streams owned (ingestion) that are ready, and cameras pulled here that do not answer.
+    /// On an ingestion node, the number of owned streams that are ready, plus pulled cameras that are not responding.
     pub cameras: Option<u32>,
-    /// AI workers reading here, each counted once however many legs it has here.
+    /// The number of AI workers that read from this node. A worker with several connections counts once.
     pub workers: Option<u32>,
     pub viewers: Option<u32>,
-    /// Players that have just opened their next session here, and count no more where they were: a hash of each one's name, and the
-    /// number of that session.
+    /// Web players that have just opened their next session on this node and should no longer be counted on their
+    /// previous node. Each entry is a hash of the player's name and the session number.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub arrived: Vec<(u32, u32)>,
-    /// Of cameras that move, no more than `cameras` counts: their next owner has them in its own figures.
+    /// The inbound bitrate. Cameras that are moving are included only as far as `cameras` counts them, because their
+    /// next owner also reports them.
     pub inbound: Option<Bitrate>,
     pub outbound: Option<Bitrate>,
-    /// Packets that MediaMTX threw away since a reader was too slow, counted while this agent runs.
+    /// The number of packets that MediaMTX discarded because a reader was too slow, since the agent started.
     #[serde(default)]
     pub discarded_packets: u64,
-    /// Whoever reaches its MediaMTX may publish, without a login; `None`: not known.
+    /// Whether MediaMTX lets any client publish without credentials. Absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub anybody_publishes: Option<bool>,
-    /// Its MediaMTX speaks RTSP through TLS only.
+    /// Whether MediaMTX serves RTSP only over TLS.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rtsp_tls: bool,
-    /// Share of all cores in use, 0.0 to 1.0.
+    /// The CPU utilization across all cores, from 0.0 to 1.0.
     pub cpu: Option<f32>,
-    /// Share of memory in use, 0.0 to 1.0.
+    /// The fraction of memory in use, from 0.0 to 1.0.
     pub memory: Option<f32>,
-    /// Bytes free where recordings go.
+    /// The free space on the recordings disk, in bytes.
     pub disk_free: Option<u64>,
-    /// Outbound bits per second this node is meant to carry at most, by configuration.
+    /// The node's configured outbound capacity, in bits per second.
     pub capacity: Bitrate,
-    /// Nodes that this one does not hear now. A node is dead only when another one suspects it too.
+    /// The nodes that this node currently suspects of having failed. A node is declared dead only if a second node also
+    /// suspects it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub suspects: Vec<NodeId>,
-    /// What the node finds wrong with itself; `None` from an agent that does not look.
+    /// The results of the node's own health checks. Absent if the agent does not run them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthReport>,
-    /// Whether this agent reaches Redis; `None` where none is configured.
+    /// Whether the agent can reach Redis. Absent if Redis is not configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis: Option<bool>,
-    /// An operator wants it kept: no plan drains it.
+    /// Whether an operator has protected the node, so that no scaling plan drains it.
     #[serde(default)]
     pub protected: bool,
-    /// Why it carries out no plan that drains it now, in words; `None`: it would.
+    /// The reason why the node would currently decline a plan that drains it. Absent if it would accept one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub declines: Option<String>,
-    /// The last order to replace all machines that was there when this one joined ([`crate::Renewal`]).
+    /// The version of the role's renewal request that was current when this machine joined.
     #[serde(default)]
     pub joined_after: u64,
-    /// Its cloud takes the machine back, and there is time to launch another first.
+    /// Whether the cloud is reclaiming the machine with enough notice to launch a replacement first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaves: bool,
-    /// Recordings that are to be kept, and lie here only.
+    /// The number of recordings that must be kept and exist only on this node.
     #[serde(default)]
     pub unarchived: u32,
-    /// What does not go with a fleet in the configuration of its MediaMTX, in words.
+    /// Human-readable warnings about MediaMTX settings that are unsuitable for a fleet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// Settings of its MediaMTX that wait until nobody is connected there: `mtxfleet apply` drains it for them.
+    /// The number of MediaMTX settings that cannot be applied while clients are connected. `mtxfleet apply` drains the
+    /// node to apply them.
     #[serde(default)]
     pub waiting_settings: u32,
-    /// Problems that only this node can see; [`Finding::SAID`] of them at most.
+    /// Problems that only this node can detect, up to a limit of 50.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Finding>,
-    /// Load balancers' backends that ask for its agent-check line now; `None`: it does not say.
+    /// The number of load balancer backends that currently poll the node's agent-check. Absent if the agent does not
+    /// report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancers: Option<u32>,
-    /// Addresses from which they ask; empty from a node of a release before.
+    /// The addresses from which load balancers poll. Older agents do not report them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub balancers_at: Vec<IpAddr>,
-    /// Where a browser sees a stream on one of them: `https://live.example:9888/`, and then its name. Empty: none has said it here.
+    /// The base URL for watching a stream in a browser through a load balancer, such as `https://live.example:9888/`.
+    /// Append the stream name. Empty if no load balancer has reported a URL to this node.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub watch: String,
-    /// When MediaMTX was looked at; while it does not answer, when this was said.
+    /// When the agent last sampled MediaMTX. While MediaMTX is not responding, this is the time of the report.
     pub sampled: UnixMillis,
 }
 
-/// One stream on one node.
+/// The state of one stream on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StreamReport {
     pub name: StreamName,
-    /// True on the ingestion node that has the stream from its camera.
+    /// True on the ingestion node that receives the stream from its camera.
     pub owned: bool,
-    /// Its camera publishes here, and is not pulled.
+    /// Whether the camera publishes to this node, as opposed to being pulled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pushed: bool,
-    /// MediaMTX has it, and a reader would get it without waiting for a keyframe.
+    /// Whether MediaMTX has the stream open, so that a new reader does not have to wait for a keyframe.
     pub ready: bool,
-    /// Its bytes are growing now.
+    /// Whether the stream is currently receiving data.
     pub flowing: bool,
-    /// When it became ready, by its own machine's clock: for its age, and for nothing that is decided.
+    /// When the stream became ready, according to its node's clock. It is used only to display the stream's age.
     pub since: UnixMillis,
-    /// Generation of the claim of ownership: one above all that its node had heard of when the stream became ready
-    /// there. Of two claims whose bytes grow, the higher wins. 0 where it is not owned.
+    /// The generation of the node's ownership claim. It is one higher than any claim that the node had seen when the
+    /// stream became ready. If two nodes receive the stream, the higher claim wins. 0 if the node does not own the
+    /// stream.
     #[serde(default)]
     pub claim: u64,
-    /// Legs of workers that read it here.
+    /// The worker connections that read the stream from this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub legs: Vec<Leg>,
-    /// Other readers of it here, members' own pulls not counted.
+    /// The number of other readers on this node, excluding other nodes of the fleet.
     pub readers: u32,
-    /// One of them plays it over HLS.
+    /// Whether any reader plays the stream over HLS.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hls: bool,
-    /// Bits per second of one copy; said anew when it has changed by more than a fifth, so that the report changes seldom.
+    /// The stream's bitrate, in bits per second. To limit gossip traffic, it is updated only when it changes by more
+    /// than 20 %.
     pub bitrate: Option<Bitrate>,
 }
 
 impl StreamReport {
-    /// Its node has it from its camera, and pictures come.
+    /// Whether the node owns the stream and is receiving data from the camera.
     pub const fn is_delivered(&self) -> bool {
         self.owned && self.ready && self.flowing
     }
 }
 
-/// One connection of a worker, as the agent sees it on its node.
+/// One connection from a worker to a node, as seen by that node's agent.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Leg {
@@ -312,8 +325,8 @@ pub struct Leg {
     pub leg: LegId,
 }
 
-/// What a draining node tells the others: whom it hands over to. From it every agent derives the same
-/// [`crate::DrainNotice`] for its own event stream, so workers hear of the drain when Redis is away.
+/// The progress of a drain, which the draining node gossips. Every agent derives the same drain notice from it for its
+/// own event stream, so workers learn of the drain even if Redis is unreachable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainReport {
@@ -321,37 +334,39 @@ pub struct DrainReport {
     pub phase: Phase,
     pub started: UnixMillis,
     pub deadline: UnixMillis,
-    /// Nodes that take over; [`DrainReport::streams`] points into it.
+    /// The nodes that take over. The indices in `streams` refer to this list.
     pub nodes: Vec<NodeId>,
-    /// For each stream that legs read here (on an ingestion node: wherever they read it), indices into `nodes`, best
-    /// first. The first one warms it.
+    /// For each stream that workers read from this node, the candidate nodes as indices into `nodes`, best first. The
+    /// first candidate opens the stream in advance. An ingestion node also lists streams that workers read through
+    /// other nodes.
     pub streams: BTreeMap<StreamName, Vec<u8>>,
-    /// Legs asked to move now: the present batch.
+    /// The current batch of worker connections that have been asked to move.
     pub moving: Vec<LegId>,
-    /// On an ingestion node: streams whose cameras publish here, of those that legs read.
+    /// On an ingestion node, the streams in `streams` whose cameras publish to the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pushed: Vec<StreamName>,
-    /// What the phase waits for, in words; [`DrainReport::WAITS_SAID`] of them at most, for the status page of every
-    /// agent. `GET /v1/drain` of the node itself has all.
+    /// Human-readable descriptions of what the phase is waiting for, up to a limit of 5. They appear on every agent's
+    /// status page. `GET /v1/drain` on the draining node returns the full list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_for: Vec<String>,
-    /// How many more there are.
+    /// The number of entries omitted from `waiting_for`.
     #[serde(default)]
     pub waiting_more: u32,
 }
 
 impl DrainReport {
-    /// More than these nobody reads at a glance, and each is gossiped whenever it changes.
+    /// The maximum length of `waiting_for`. A longer list is hard to read, and every change to it is gossiped.
     pub const WAITS_SAID: usize = 5;
 }
 
-/// Which of the `streams/` keys a stream is in: FNV-1a of its name, modulo [`STREAM_SHARDS`].
+/// Returns the number of the `streams/` key that holds a stream. It is the FNV-1a hash of the name, modulo
+/// [`STREAM_SHARDS`].
 pub fn stream_shard(name: &StreamName) -> u8 {
     (crate::rendezvous::fnv1a(name.as_str().as_bytes()) % u64::from(STREAM_SHARDS)) as u8
 }
 
 impl NodeFacts {
-    /// Of a node that said no more than its role.
+    /// Creates facts that contain only a role. All other fields have placeholder values.
     pub const fn of(role: Role) -> Self {
         Self {
             schema: SCHEMA,
@@ -374,17 +389,18 @@ impl NodeFacts {
 }
 
 impl LoadReport {
-    /// Of a node in service, of which nothing else is known.
+    /// Creates the report of an active node whose load is unknown.
     pub fn unknown() -> Self {
         Self::default()
     }
 
-    /// Its agent finds it broken: idle perhaps, but not the least loaded.
+    /// Whether the node has a failed health check. Such a node may look idle, but must not be chosen as the least
+    /// loaded.
     pub fn is_broken(&self) -> bool {
         self.health.as_ref().is_some_and(|health| !health.ills.is_empty())
     }
 
-    /// Its MediaMTX answers, and its agent finds nothing wrong.
+    /// Whether MediaMTX responds and all health checks pass.
     pub fn is_well(&self) -> bool {
         self.server == ServerHealth::Up && !self.is_broken()
     }

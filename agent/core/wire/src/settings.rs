@@ -1,91 +1,94 @@
-//! The fleet's settings: what gossip says of them (key `settings`), and the bodies of `/v1/settings`. The text itself never goes through
-//! gossip: it holds passwords.
+//! Types for the fleet settings: the value of the gossip key `settings` and the bodies of `/v1/settings`. Gossip
+//! carries only version information, because the settings themselves contain passwords.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{SettingsId, UnixMillis};
 
-/// Which settings a node has.
+/// The state of the fleet settings on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct SettingsReport {
-    /// The version in force; `None`: it has heard of none.
+    /// The version that is in effect. Absent if the node has not received any version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<SettingsId>,
-    /// The same at two nodes that know the same versions.
+    /// A digest of the versions that the node knows. Two nodes that know the same versions have the same digest.
     pub known: u64,
-    /// The newest version is not in force there: its own configuration does not go with it.
+    /// Whether the node rejected the newest version because it conflicts with the node's own configuration.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
-    /// Its agent has this version, and its MediaMTX has not got the users of it yet.
+    /// Whether the agent has this version but has not yet passed its users to MediaMTX.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unwritten: bool,
-    /// It lets nobody in until it has heard which settings the fleet has, and its MediaMTX has them.
+    /// Whether the node rejects all clients until it has received the fleet settings and applied them to MediaMTX.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub waits: bool,
 }
 
-/// One version in `GET /v1/settings/history`.
+/// One version in the response of `GET /v1/settings/history`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SettingsVersion {
     pub version: SettingsId,
-    /// The one that it was made from.
+    /// The version on which this version is based.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<SettingsId>,
     pub at: UnixMillis,
-    /// Who made it.
+    /// The author of the change.
     pub by: String,
     pub why: String,
-    /// Another one was made beside it, and holds; nobody has said yet what is to come of this one.
+    /// Whether this version lost a conflict with a concurrent change, and no operator has resolved the conflict yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
 }
 
-/// `GET /v1/settings`: the newest version, or the one that was asked for.
+/// The response of `GET /v1/settings`, which contains the newest version or the requested one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SettingsView {
-    /// `None`: the fleet has no settings yet.
+    /// The version. Absent if the fleet has no settings yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<SettingsVersion>,
-    /// TOML, with keys of `agent.toml`.
+    /// The settings as TOML, with the same keys as `agent.toml`.
     pub text: String,
-    /// Keys that stand in the own configuration of the node that answers: there these hold, whatever the fleet's settings say.
+    /// The keys that are set in the responding node's own configuration. On that node, they override the fleet
+    /// settings.
     #[serde(default)]
     pub own: Vec<String>,
 }
 
-/// One who is connected and has no login that would let it in again, in `GET /v1/strangers`.
+/// A connected client that has no valid credentials and would be rejected if it reconnected. `GET /v1/strangers` lists
+/// these clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StrangerView {
     pub stream: String,
-    /// It publishes, and does not watch.
+    /// True for a publisher, false for a reader.
     pub publishes: bool,
     pub protocol: String,
-    /// `host:port`, as MediaMTX sees it.
+    /// The client's `host:port`, as seen by MediaMTX.
     pub address: String,
-    /// The login that it has shown; empty without any.
+    /// The user name that the client sent. Empty if it sent no credentials.
     pub user: String,
 }
 
-/// Body of `POST /v1/settings`: the text that is to hold from now on.
+/// The body of `POST /v1/settings`, which replaces the fleet settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SettingsOrder {
-    /// The version that it was made from; none where there was none. Where another one holds by now, the change is refused.
+    /// The version on which the change is based. Omit it if the fleet had no settings. The change is rejected if a
+    /// different version is now in effect.
     #[serde(default)]
     pub from: Option<SettingsId>,
     pub text: String,
-    /// For the history.
+    /// The author of the change, which is recorded in the history.
     #[serde(default)]
     pub by: String,
     #[serde(default)]
     pub why: String,
-    /// Versions that were lost to others, and of which nobody is to be reminded any more.
+    /// Versions that lost a conflict and that this change marks as resolved, so that they are no longer reported.
     #[serde(default)]
     pub settles: Vec<SettingsId>,
 }

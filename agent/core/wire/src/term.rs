@@ -1,7 +1,8 @@
-//! Terms of the orchestrators: who may speak for a role, and what each node knows of it.
+//! Orchestrator terms, which determine whose plans a node accepts for each role.
 //!
-//! An orchestrator's word is good by its [`Token`]. Epochs come from a counter in Redis, which may lose its last writes
-//! and give a number out twice; the run id of the agent that got it tells the two apart.
+//! Every plan carries the fencing [`Token`] of the orchestrator that made it. Epochs come from a counter in Redis,
+//! which can lose its last writes and issue the same number twice. The token therefore also contains the run ID of the
+//! agent that received the epoch.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,16 +11,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, Role};
 
-/// Epochs beyond are taken for damage and not heard. Redis's scripts count in doubles, which are exact up to 2^53.
+/// Larger epochs are treated as corrupt and ignored. Redis scripts compute with doubles, which are exact only up to
+/// 2^53.
 pub const MAX_EPOCH: u64 = 1 << 52;
 
-/// One run of one agent's process: a random number, drawn at each start, 16 hexadecimal digits in JSON.
+/// Identifies one run of an agent process. It is chosen at random on each start, and is serialized as 16 hexadecimal
+/// digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RunId(pub u64);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("run id {0:?} is not valid: 16 hexadecimal digits")]
+#[error("run ID {0:?} is not valid: expected 16 hexadecimal digits")]
 pub struct InvalidRunId(String);
 
 impl fmt::Display for RunId {
@@ -50,12 +53,12 @@ impl From<RunId> for String {
     }
 }
 
-/// What an orchestrator's word is judged by.
+/// An orchestrator's fencing token. Nodes use it to decide whether to accept a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Token {
-    /// Number of the term, 1 to [`MAX_EPOCH`]. The higher one is obeyed.
+    /// The number of the term, from 1 to [`MAX_EPOCH`]. Nodes follow the highest epoch that they know.
     pub epoch: u64,
-    /// The run that got it. Of one epoch, the run that was heard first is obeyed, and no other.
+    /// The agent run that won the term. If two runs have the same epoch, a node follows only the run that it saw first.
     pub run: RunId,
 }
 
@@ -65,7 +68,7 @@ impl fmt::Display for Token {
     }
 }
 
-/// The highest token known for each role. On disk, and in gossip as part of [`TermsReport`].
+/// The highest known token for each role. It is stored on disk and gossiped as part of [`TermsReport`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Terms {
@@ -81,8 +84,8 @@ impl Terms {
         }
     }
 
-    /// Takes in a token that somebody knows; true when it is of a later term than the one known here, which it then
-    /// replaces. Another run of the term known here changes nothing.
+    /// Stores `token` if its epoch is higher than the known one, and returns whether it did. A token from a different
+    /// run with the same epoch is ignored.
     pub fn hear(&mut self, role: Role, token: Token) -> bool {
         if token.epoch == 0 || token.epoch > MAX_EPOCH {
             return false;
@@ -98,34 +101,35 @@ impl Terms {
         is_later
     }
 
-    /// Whether an orchestrator with this token is obeyed by who knows these terms: not one of an older term, and not
-    /// another run of the term known. (One of a later term is to be heard first.)
+    /// Whether `token` is exactly the known token for `role`. A token from a later term is accepted only after it has
+    /// been passed to [`Terms::observe`].
     pub fn accepts(&self, role: Role, token: Token) -> bool {
         self.of(role) == Some(token)
     }
 }
 
-/// A lease that lives in Redis.
+/// The holder of an unexpired lease in Redis.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseHolder {
     pub node: NodeId,
     pub token: Token,
 }
 
-/// What a node says of the terms in gossip: key `terms`, when it changes.
+/// A node's view of the orchestrator terms, published under the gossip key `terms` whenever it changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TermsReport {
-    /// The highest tokens it knows. It obeys these and no others.
+    /// The highest tokens that the node knows. It accepts only plans with these tokens.
     pub known: Terms,
-    /// The living lease of its own role that it sees in Redis now, its own or another's.
+    /// The unexpired lease that the node sees in Redis for its own role, whichever node holds it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseHolder>,
-    /// It lets nothing grow while Redis is away: it is no candidate, or has not read the registry since it started. Others
-    /// do not wait for it then.
+    /// Whether the node is unable to add capacity while Redis is unreachable, because it is not a candidate or has not
+    /// read the registry since it started. Other nodes then do not defer to it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cannot_grow: bool,
-    /// It may become the orchestrator of its role. One of before this was said is one where it can grow.
+    /// Whether the node may become its role's orchestrator. Older agents omit this field, and count as candidates
+    /// unless `cannot_grow` is set.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub candidate: bool,
 }
@@ -142,12 +146,12 @@ mod tests {
     fn an_older_term_and_another_run_of_the_same_term_are_refused() {
         let mut terms = Terms::default();
         let role = Role::Distribution;
-        assert!(!terms.accepts(role, token(1, 1)), "not heard yet");
+        assert!(!terms.accepts(role, token(1, 1)), "the token has not been observed yet");
         assert!(terms.hear(role, token(5, 1)));
         assert!(!terms.hear(role, token(5, 2)) && !terms.hear(role, token(4, 1)));
         assert!(terms.accepts(role, token(5, 1)));
         assert!(!terms.accepts(role, token(5, 2)) && !terms.accepts(role, token(4, 1)));
-        assert!(!terms.accepts(Role::Ingestion, token(5, 1)), "roles have terms of their own");
+        assert!(!terms.accepts(Role::Ingestion, token(5, 1)), "each role has its own terms");
         assert!(terms.hear(role, token(6, 2)));
         assert!(!terms.accepts(role, token(5, 1)));
     }

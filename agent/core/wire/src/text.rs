@@ -1,9 +1,12 @@
-//! Files that people wrote, as Windows saves them, too: behind a byte-order mark, or in UTF-16.
+//! Decodes text files that users have edited. Windows editors may add a byte-order mark or save the file as UTF-16, and
+//! both are accepted.
 
 use std::io;
 
+/// Decodes UTF-8 or UTF-16 text and removes the byte-order mark.
+///
 /// # Errors
-/// `InvalidData`, where it is neither UTF-8 nor says that it is UTF-16.
+/// Returns `InvalidData` if the bytes are neither UTF-8 nor UTF-16 with a byte-order mark.
 pub fn text_of(bytes: Vec<u8>) -> io::Result<String> {
     let utf16 = |of: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| of([pair[0], pair[1]])).collect();
@@ -15,11 +18,12 @@ pub fn text_of(bytes: Vec<u8>) -> io::Result<String> {
         _ => String::from_utf8(bytes).ok(),
     };
     let text =
-        text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is no text in UTF-8; save it as such"))?;
+        text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the file is not valid UTF-8; save it with UTF-8 encoding"))?;
     Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
 }
 
-/// The same of certificates and keys, whose remarks may be in any code.
+/// Converts a PEM file to UTF-8 like [`decode_text`]. Undecodable input is returned unchanged, because comments in a
+/// PEM file can use any encoding.
 pub fn pem_of(bytes: Vec<u8>) -> Vec<u8> {
     text_of(bytes.clone()).map_or(bytes, String::into_bytes)
 }

@@ -1,8 +1,8 @@
-//! Quantities whose unit stands in the type.
+//! Newtypes for bitrates and times, so that the unit and the kind of clock are part of the type.
 
 use serde::{Deserialize, Serialize};
 
-/// Bits per second.
+/// A rate in bits per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
@@ -28,23 +28,24 @@ impl std::fmt::Display for Bitrate {
     }
 }
 
-/// Wall time: milliseconds since 1970-01-01 UTC. For showing and for records, never for deadlines.
+/// A wall-clock time in milliseconds since 1970-01-01 UTC. It is used for display and in records, never for timers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub struct UnixMillis(pub u64);
 
 impl UnixMillis {
-    /// Time from `earlier` to `self`; zero when the clock went back in between.
+    /// Returns the time from `earlier` to `self`, or zero if the clock went backwards.
     pub fn since(self, earlier: Self) -> std::time::Duration {
         std::time::Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// `2026-11-23T15:22:33.817Z` (RFC 3339), in UTC.
+    /// Formats the time as RFC 3339 in UTC, such as `2026-11-23T15:22:33.817Z`.
     pub fn to_rfc3339(self) -> String {
         let (seconds, ms) = (self.0 / 1000, self.0 % 1000);
         let (days, of_day) = (seconds / 86_400, seconds % 86_400);
-        // By counting years from March, so that a leap day ends a year; 719,468 days lie between 0000-03-01 and 1970.
+        // Years are counted from March, so that a leap day is the last day of a year. There are 719,468 days from
+        // 0000-03-01 to 1970-01-01.
         let shifted = days + 719_468;
         let (era, of_era) = (shifted / 146_097, shifted % 146_097);
         let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
@@ -58,12 +59,12 @@ impl UnixMillis {
     }
 }
 
-/// Monotonic time: what has passed since this process started. Deadlines and windows use it.
+/// A monotonic time, measured from the start of this process. Deadlines and windows use it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mono(pub std::time::Duration);
 
 impl Mono {
-    /// Time from `earlier` to `self`; zero when `earlier` is later.
+    /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
     pub fn since(self, earlier: Self) -> std::time::Duration {
         self.0.saturating_sub(earlier.0)
     }

@@ -1,20 +1,21 @@
-//! The verdict on a fleet: what is wrong in it, whom that concerns, what it means, and what helps. `GET /v1/health`.
+//! The fleet's health summary, which `GET /v1/health` returns. It lists each problem with the affected subjects, an
+//! explanation and a remedy.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, UnixMillis};
 
-/// How much a problem matters.
+/// How serious a problem is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
-    /// As somebody may have wanted it. All is well with these.
+    /// The condition may be intentional. A fleet that has only notes is healthy.
     #[default]
     Note,
-    /// Nobody lacks anything yet: the next crash, drain or new reader will.
+    /// No client is affected yet, but the next crash, drain or new reader will cause an outage.
     Warning,
-    /// Frames are lost, or readers and cameras find nothing.
+    /// Frames are being lost, or readers or cameras cannot connect.
     Critical,
 }
 
@@ -36,12 +37,12 @@ impl std::fmt::Display for Severity {
     }
 }
 
-/// A node, camera, worker or address that has a problem.
+/// A node, camera, worker or address that a problem affects.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Concerned {
     pub name: String,
-    /// What is particular to it; may be empty.
+    /// Details that are specific to this subject. It may be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
 }
@@ -55,60 +56,62 @@ impl std::fmt::Display for Concerned {
     }
 }
 
-/// One thing that is wrong, with all whom it concerns.
+/// One problem and the subjects that it affects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Problem {
-    /// Its name, such as `node_dead`: the `problem` label of `mtxfleet_problems`, and its heading among the runbooks.
+    /// The problem's ID, such as `node_dead`. It is also the `problem` label of the `mtxfleet_problems` metric and the
+    /// heading in the runbook.
     pub problem: String,
     pub severity: Severity,
-    /// [`Problem::CONCERNED_SAID`] of them at most.
+    /// The affected subjects, up to a limit of 20.
     pub concerns: Vec<Concerned>,
-    /// How many more there are.
+    /// The number of affected subjects omitted from `concerns`.
     #[serde(default, skip_serializing_if = "crate::is_zero")]
     pub more: u32,
-    /// One sentence.
+    /// A one-sentence explanation of the problem.
     pub means: String,
-    /// The command that helps, or shows more.
+    /// A command that fixes the problem or shows more detail.
     pub helps: String,
-    /// When the agent that answers found it first, of those whom it concerns now.
+    /// When the responding agent first detected the problem for any of the subjects that it currently affects.
     pub since: UnixMillis,
 }
 
 impl Problem {
     pub const CONCERNED_SAID: usize = 20;
 
-    /// How many it concerns.
+    /// Returns the total number of affected subjects.
     pub fn count(&self) -> usize {
         self.concerns.len() + self.more as usize
     }
 }
 
-/// The body of `GET /v1/health`.
+/// The response of `GET /v1/health`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HealthView {
     pub schema: u16,
     pub cluster: String,
-    /// The agent that answered.
+    /// The node whose agent sent this response.
     pub seen_by: NodeId,
     pub at: UnixMillis,
-    /// Nothing is wrong; there may be notes.
+    /// Whether the fleet is healthy. A healthy fleet can still have notes.
     pub well: bool,
-    /// One sentence: that all is well and what that rests on, or how much is wrong.
+    /// A one-sentence summary. It describes the healthy fleet, or says how many problems there are.
     pub summary: String,
-    /// The worst first.
+    /// The problems, most severe first.
     pub problems: Vec<Problem>,
 }
 
 impl HealthView {
-    /// The worst there is.
+    /// Returns the highest severity of any problem.
     pub fn severity(&self) -> Severity {
         self.problems.iter().map(|problem| problem.severity).max().unwrap_or_default()
     }
 }
 
-/// What only the node itself can see of a problem: in its [`crate::LoadReport`], for every agent's verdict.
+/// A problem that only the reporting node can detect. The node gossips it in its load report, so that every agent can
+/// include it in the health summary.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Finding {
@@ -118,6 +121,6 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// In one report.
+    /// The maximum number of problems in one load report.
     pub const SAID: usize = 50;
 }

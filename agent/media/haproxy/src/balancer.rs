@@ -1,4 +1,4 @@
-//! The loop: hears an agent, looks at HAProxy, writes its files and tells it what has changed.
+//! The supervisor's main loop. It polls an agent and HAProxy, writes HAProxy's files, and sends it the changes.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,49 +22,49 @@ use crate::opener::Opener;
 use crate::program::{Program, Running};
 use crate::settings::{Frontends, TRUSTED, description, trusted};
 
-/// A launched node is in HAProxy after this and two checks of its agent at most.
+/// The interval of the main loop. A new node gets traffic after at most this interval plus two agent checks.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// HAProxy waits for the first agent so long; then it is started with what is known from before.
+/// How long to wait for a first response from an agent. After that, HAProxy is started with the saved fleet.
 const HEAR_FIRST: Duration = Duration::from_secs(3);
 
-/// A reload that did not help is not tried again before.
+/// The minimum time between reloads, in case a reload did not have the intended effect.
 const RELOAD_AGAIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct Config {
-    /// `http://host:port` of any agents; one that answers is enough.
+    /// The URLs of some agents, as `http://host:port`. One reachable agent is enough.
     pub agents: Vec<String>,
-    /// Sent to them as a bearer token.
+    /// The bearer token for requests to the agents.
     pub token: Option<String>,
     pub frontends: Frontends,
-    /// Holds HAProxy's file, its sockets and what is known.
+    /// The directory for HAProxy's configuration, its sockets and the saved fleet.
     pub dir: PathBuf,
     pub haproxy: PathBuf,
-    /// What serves RTSP: this program's own file, or one that runs it.
+    /// The program that serves RTSP. It is this executable or a wrapper that runs it.
     pub rtsp: PathBuf,
-    /// For recordings.
+    /// The file with the worker token, which is needed to read recordings.
     pub worker_token_file: Option<PathBuf>,
-    /// Where the figures of RTSP are.
+    /// The address on which the RTSP process serves its metrics.
     pub metrics: Option<SocketAddr>,
 }
 
-/// Why the balancer cannot start; HAProxy is as it was.
+/// The reason why the balancer cannot start. A running HAProxy is not affected.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("HAProxy cannot be set up so")]
+    #[error("invalid HAProxy settings")]
     Setting(#[from] mediamtx_config::InvalidSetting),
-    #[error("no client for HTTP")]
+    #[error("cannot create the HTTP client")]
     Http(#[from] reqwest::Error),
-    #[error("the folder {0} cannot be used; name one with --dir")]
+    #[error("cannot use the directory {0}; choose another with --dir")]
     Folder(PathBuf, #[source] io::Error),
-    #[error("HAProxy has nothing to show; --certificate names a PEM file with the certificate and its key")]
+    #[error("cannot load the TLS certificate; --certificate must name a PEM file with the certificate and its key")]
     Certificate(#[source] io::Error),
-    #[error("HAProxy is not started")]
+    #[error("cannot start HAProxy")]
     Taken(#[source] io::Error),
 }
 
-/// What outlasts this program.
+/// The state that is saved across restarts of the balancer.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SavedFleet {
     pub fleet: Fleet,
@@ -72,7 +72,8 @@ pub struct SavedFleet {
 }
 
 impl SavedFleet {
-    /// At the start of a process to which so many agents were `named`; nothing where none was saved.
+    /// Loads the saved state, or returns an empty one if none was saved. `agent_count` is the number of configured
+    /// agents.
     pub fn read(dir: &Path, named: usize) -> Self {
         let text = std::fs::read_to_string(dir.join(SAVED_FILE)).unwrap_or_default();
         let saved: Self = serde_json::from_str(&text).unwrap_or_default();
@@ -89,28 +90,28 @@ pub struct Balancer {
     program: Program,
     rtsp: Process,
     known: SavedFleet,
-    /// HAProxy does ([`Running::hashes_ids`]).
+    /// Whether HAProxy hashes server IDs (see [`Running::hashes_ids`]).
     hashes_ids: bool,
-    /// What HAProxy has, or had when it ran last.
+    /// The servers that HAProxy has, or had when it last ran.
     servers: Vec<Server>,
     description: String,
-    /// As the description has it; empty where there is no TLS.
+    /// The certificate that `description` is based on, or an empty string without TLS.
     certificate: String,
-    /// As it was seen last.
+    /// The certificate that was on disk at the last poll.
     renewed: String,
     started: Instant,
-    /// HAProxy has, since then.
+    /// Whether HAProxy has been seen running since this process started.
     has_run: bool,
     reloaded: Option<Instant>,
-    /// What was wrong at the last look, said once.
+    /// The error from the last poll, so that a persistent error is logged only once.
     last_error: String,
 }
 
 impl Balancer {
-    /// Reads what was known before.
+    /// Creates a balancer and loads its saved state.
     ///
     /// # Errors
-    /// [`Error`].
+    /// Returns an [`Error`] if the directory, the certificate or the settings cannot be used.
     pub fn new(config: Config) -> Result<Self, Error> {
         let Config { agents, token, frontends, dir, haproxy, rtsp, worker_token_file, metrics } = config;
         let failed = |error| Error::Folder(dir.clone(), error);
@@ -150,7 +151,8 @@ impl Balancer {
         })
     }
 
-    /// Follows the fleet for ever, unless another HAProxy is where its own is to be. Dropping it leaves HAProxy as it is, at work.
+    /// Keeps HAProxy in sync with the fleet. It returns only if another process has taken HAProxy's ports. Dropping the
+    /// future leaves HAProxy running.
     pub async fn run(mut self) -> Error {
         let mut ticks = interval(LOOK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -158,7 +160,8 @@ impl Balancer {
             ticks.tick().await;
             let failed = self.follow().await.err();
             let message = failed.as_ref().map(ToString::to_string).unwrap_or_default();
-            // A HAProxy that was only just ended lets go of its ports before the second look.
+            // A HAProxy that has just stopped releases its ports before the next poll, so fail only on the second
+            // identical error.
             if let Some(error) = failed.filter(|error| error.kind() == io::ErrorKind::AddrInUse && !self.has_run)
                 && message == self.last_error
             {
@@ -186,15 +189,15 @@ impl Balancer {
             let is_up = |name: &str| servers.iter().any(|server| server.name == name && server.is_up);
             self.known.fleet.forget(|id| is_up(&server_name(id)));
         }
-        // Before HAProxy is told that RTSP is not its own any more.
+        // Update the RTSP process first, before HAProxy is reloaded without its RTSP frontends.
         let has_others = running.as_ref().is_some_and(|running| running.description != self.description);
         let rtsp = self.rtsp.tend(has_others).await;
         if running.is_none() && !self.rtsp.has_run() {
-            // Another balancer has the ports: HAProxy is not to be beside it either.
+            // Another balancer has the RTSP ports, so do not start a HAProxy alongside it.
             rtsp.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
         }
         match running {
-            // Nobody has said yet whom it is to have.
+            // No agent has reported the fleet yet, so leave HAProxy's servers unchanged.
             Some(_) if self.known.fleet.nodes.is_empty() => {}
             Some(running) => self.tell(now, &running).await?,
             None if is_led || now >= Mono(HEAR_FIRST) => {
@@ -209,14 +212,15 @@ impl Balancer {
         match heard {
             Err(error) if !self.known.fleet.is_fresh(now) => {
                 let error = mtxfleet_wire::with_causes(&error);
-                Err(io::Error::other(format!("no agent answers, and HAProxy keeps what it has: {error}")))
+                Err(io::Error::other(format!("no agent is responding, so HAProxy keeps its current servers: {error}")))
             }
-            // The fleet is followed all the same, with the certificate that HAProxy has.
+            // Report a certificate error last, so that HAProxy still follows the fleet with its old certificate.
             _ => renewal,
         }
     }
 
-    /// Once a draining node's viewers are cut, what they watch is open elsewhere.
+    /// Opens the HLS streams of draining nodes on other nodes, so that they are ready when the viewers are
+    /// disconnected.
     async fn open_ahead(&mut self, now: Mono) {
         let Some(opener) = &mut self.opener else { return };
         let draining: BTreeSet<&NodeId> = self.known.fleet.draining().collect();
@@ -227,7 +231,8 @@ impl Balancer {
         }
     }
 
-    /// A renewed one is taken once it was the same twice: whoever writes it may be in the middle of that.
+    /// Checks for a renewed certificate and updates the description. A new certificate is accepted only when two polls
+    /// read the same content, because the file may be partly written.
     fn look_at_certificates(&mut self) -> io::Result<()> {
         let found = certificate_of(&self.frontends).map(|found| {
             if found == self.renewed {
@@ -240,23 +245,24 @@ impl Balancer {
         found
     }
 
-    /// HAProxy may be started by anybody at any time: its files are written before it is told.
+    /// Updates a running HAProxy. The files are written first, because HAProxy can be restarted externally at any time.
     async fn tell(&mut self, now: Mono, running: &Running) -> io::Result<()> {
         let fleet = &self.known.fleet;
         let wanted = self.settings().live_servers();
         let must_reload = running.description != self.description || live::must_reload(&running.servers, &wanted);
         let orders = self.known.following.step(now, fleet, &wanted, &running.servers);
-        // A full disk keeps nobody from a node that is well.
+        // Send the commands even if writing fails, so that a full disk does not keep clients from healthy nodes.
         let written = self.write();
-        // A worker that refuses the new settings leaves the old one at work, which is to follow the fleet all the same.
+        // If the new worker rejects the settings, the old worker keeps running. Between reload attempts, it must still
+        // get commands.
         if must_reload && written.is_ok() && self.reloaded.is_none_or(|reloaded| reloaded.elapsed() >= RELOAD_AGAIN) {
             self.reloaded = Some(Instant::now());
-            tracing::info!("HAProxy is told to reload, with other settings");
+            tracing::info!("reloading HAProxy with new settings");
             return self.program.reload().await;
         }
         for order in orders {
             let answer = self.program.tell(&order).await?;
-            tracing::info!(answer, "HAProxy was told: {order}");
+            tracing::info!(answer, "sent a command to HAProxy: {order}");
         }
         written
     }
@@ -285,7 +291,7 @@ impl Balancer {
     }
 }
 
-/// Empty where nobody comes through TLS.
+/// Reads the configured certificate, or returns an empty string if TLS is not configured.
 fn certificate_of(frontends: &Frontends) -> io::Result<String> {
     frontends.tls.as_ref().map_or_else(|| Ok(String::new()), |tls| certificate::read(Path::new(&tls.certificate)))
 }

@@ -1,5 +1,5 @@
-//! The certificate that HAProxy shows. It reads the file when it starts and when it is reloaded, so a renewed one has to be
-//! among what its description names.
+//! Reads the TLS certificate that HAProxy presents. HAProxy loads the file only at startup and on reload, so the
+//! certificate is part of the description hash that triggers a reload.
 
 use std::io;
 use std::path::Path;
@@ -7,18 +7,19 @@ use std::path::Path;
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
-/// The certificates of a PEM file, without the key beside them: what is made of these texts stands in HAProxy's settings.
+/// Returns the certificates in a PEM file. The private key is omitted, because a hash of the result appears in
+/// HAProxy's configuration.
 ///
 /// # Errors
-/// When the file cannot be read, or holds no whole certificate, as in the middle of a renewal.
+/// Fails if the file cannot be read or has no complete certificate, which can happen during a renewal.
 pub fn read(file: &Path) -> io::Result<String> {
     let named = |kind, why: &dyn std::fmt::Display| {
-        io::Error::new(kind, format!("the certificate in {} cannot be read: {why}", file.display()))
+        io::Error::new(kind, format!("cannot read the certificate in {}: {why}", file.display()))
     };
     let text = std::fs::read_to_string(file).map_err(|error| named(error.kind(), &error))?;
     let certificates: Vec<&str> = text.split(BEGIN).skip(1).filter_map(|rest| Some(rest.split_once(END)?.0)).collect();
     if certificates.is_empty() {
-        return Err(named(io::ErrorKind::InvalidData, &"there is none"));
+        return Err(named(io::ErrorKind::InvalidData, &"the file contains no complete certificate"));
     }
     Ok(certificates.concat())
 }
@@ -40,6 +41,6 @@ mod tests {
         let whole = read(&format!("{one}{key}{other}")).unwrap();
         assert!(whole.contains("one") && whole.contains("other") && !whole.contains("secret"), "{whole}");
         assert_ne!(read(&format!("{one}{key}")).unwrap(), whole);
-        assert!(read(&format!("{key}{BEGIN}\non")).unwrap_err().contains("live.pem cannot be read: there is none"));
+        assert!(read(&format!("{key}{BEGIN}\non")).unwrap_err().contains("live.pem: the file contains no complete certificate"));
     }
 }

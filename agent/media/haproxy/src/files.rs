@@ -1,12 +1,12 @@
-//! The balancer's folder.
+//! Writes the files in the balancer's directory atomically, because HAProxy can read them at any time.
 
 use std::io;
 use std::path::Path;
 
-/// A reader finds the old text or the new one. What is the same is not written.
+/// Atomically replaces the contents of `file`. Nothing is written if the contents are unchanged.
 ///
 /// # Errors
-/// What the disk says; the file is then as it was.
+/// Returns the I/O error and leaves the file unchanged.
 pub fn replace(file: &Path, text: &str) -> io::Result<()> {
     if std::fs::read(file).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(());

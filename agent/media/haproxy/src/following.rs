@@ -1,16 +1,16 @@
-//! What a running HAProxy is told so that it follows the fleet.
+//! Computes the runtime API commands that bring a running HAProxy's servers in line with the fleet.
 //!
-//! | HAProxy has | the fleet says | told |
+//! | Server in HAProxy | Node in the fleet | Command |
 //! |---|---|---|
-//! | no such server | a node | add it, with its checks; its agent's first `ready` opens it |
-//! | a server that is open | drained, for longer than an agent's word takes | `drain`: its agent is away |
-//! | closed, by the fleet | in service, for longer than an agent's word takes | `ready`: it did not hear the agent's |
-//! | closed, while the fleet had the node in service | in service | nothing: an operator did that |
-//! | another address, or port of the agent's word | | these |
-//! | a server | no such node | `maint`, until the next reload |
+//! | missing | exists | add the server with its checks; the agent's first `ready` opens it |
+//! | open | drained for longer than the grace period | `drain`, because the agent is down and cannot report it |
+//! | closed by the fleet | in service for longer than the grace period | `ready`, because HAProxy missed the agent's |
+//! | closed while the node was in service | in service | none, because an operator closed it |
+//! | has a different address or agent port | exists | set the new address and port |
+//! | exists | missing | `maint`, until the next reload |
 //!
-//! No server is deleted: HAProxy may crash where somebody is still connected to it, or is about to be (2.6.12 does, and others before the
-//! middle of 2026).
+//! Servers are never deleted, because HAProxy can crash if a client is connected or connecting to one. This affects 2.6.12 and
+//! other releases from before mid-2026.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,23 +22,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::live::{InitialState, Server};
 
-/// The agent itself tells HAProxy within a second, and the fleet hears of it within another. What still differs then is mended.
+/// How long HAProxy may disagree with the fleet before it is corrected. The agent normally updates HAProxy within a
+/// second, and the fleet within another.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Backend and server.
+/// The names of a backend and of one of its servers.
 pub type Slot = (String, String);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Following {
-    /// Servers that are closed since the fleet wanted it. Others that are closed an operator closed.
+    /// The servers that are closed because of the fleet's state. Any other closed server was closed by an operator.
     closed: BTreeSet<Slot>,
-    /// Since when HAProxy differs from the fleet.
+    /// Since when each server's state has differed from the fleet's.
     #[serde(skip)]
     differs: BTreeMap<Slot, Mono>,
 }
 
 impl Following {
-    /// Commands for HAProxy's runtime API, in order.
+    /// Returns the commands to send to HAProxy's runtime API, in order.
     pub fn step(&mut self, now: Mono, fleet: &Fleet, wanted: &[LiveServer], live: &[Server]) -> Vec<String> {
         let live: BTreeMap<Slot, &Server> = live.iter().map(|server| (place(server), server)).collect();
         let wanted = with_nodes(wanted, fleet);
@@ -47,7 +48,8 @@ impl Following {
         let mut orders = Vec::new();
         for (place, (server, node)) in &wanted {
             match live.get(place) {
-                // Whether it speaks TLS cannot be changed later.
+                // Wait until it is known whether the node uses TLS, because that cannot be changed after the server is
+                // added.
                 None if node.tls.is_none() => {}
                 None => orders.extend(self.add(place, server)),
                 Some(live) if live.is_elsewhere(server) => orders.extend(readdress(place, server)),
@@ -55,7 +57,7 @@ impl Following {
             }
         }
         for (place, server) in live.iter().filter(|(place, _)| !wanted.contains_key(*place)) {
-            // Its node may come back.
+            // Record that the fleet closed the server, so that it is reopened if its node returns.
             self.closed.insert(place.clone());
             if !server.is_in_maintenance() {
                 orders.extend(end(place));
@@ -64,7 +66,7 @@ impl Following {
         orders
     }
 
-    /// For the file with the state that servers start in.
+    /// Returns the state in which each server should start, for the server state file.
     pub fn starts<'a>(&self, fleet: &'a Fleet, wanted: &'a [LiveServer], live: &'a [Server]) -> Vec<InitialState<'a>> {
         let live: BTreeMap<Slot, &Server> = live.iter().map(|server| (place(server), server)).collect();
         let start = |(place, (server, node))| InitialState {
@@ -101,7 +103,7 @@ impl Following {
             return Vec::new();
         }
         let (backend, name) = place;
-        // One that was added right before this program ended may be without checks.
+        // A server that was added just before this program stopped may not have its checks enabled.
         let checks = with_checks(place).into_iter().filter(|_| word == "ready");
         checks.chain([format!("set server {backend}/{name} state {word}")]).collect()
     }
@@ -122,7 +124,7 @@ fn with_checks((backend, name): &Slot) -> [String; 2] {
     [format!("enable health {backend}/{name}"), format!("enable agent {backend}/{name}")]
 }
 
-/// An agent's word could open it again, so its checks end first.
+/// Puts a server into maintenance. Its checks are disabled first, because an agent's response could reopen it.
 fn end((backend, name): &Slot) -> [String; 3] {
     ["disable agent ?", "disable health ?", "set server ? state maint"]
         .map(|command| command.replace('?', &format!("{backend}/{name}")))

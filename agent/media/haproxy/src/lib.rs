@@ -1,24 +1,26 @@
-//! Makes HAProxy follow the fleet, as any agent tells it.
+//! Supervises HAProxy for `mtxfleet balancer` and keeps its servers in sync with the fleet, which it learns from any
+//! agent.
 //!
 //! ```text
 //!   agents --GET /v1/fleet--> Fleet --> Haproxy (its file, and a command for each server)
 //!                               |             |
 //!                               v             v
-//!                            Following::step(now, fleet, wanted, what HAProxy has) --> commands --> HAProxy's stats socket
+//!                            Reconciler::step(now, fleet, wanted, live servers) --> commands --> HAProxy's stats socket
 //! ```
 //!
-//! HAProxy asks the agents itself whether their nodes take anybody, twice a second. So it needs this program only where nodes come
-//! or go for good, and where it missed an agent's word: a program that is away, or hears nobody, cuts no one off.
+//! HAProxy polls each agent directly twice a second to learn whether its node accepts connections. It needs this
+//! program only when nodes join or leave permanently, or when it has missed an agent's response. No client is
+//! disconnected if this program stops or cannot reach any agent.
 //!
-//! The file and the state of servers are on disk whenever they change, so that whoever starts HAProxy starts it as it was, and with
-//! no drained node in service. HAProxy is reloaded only where something else than its servers changed: its description says
-//! which settings it runs with.
+//! The configuration and the server states are written to disk on every change, so that HAProxy always restarts in the
+//! same state and with drained nodes still closed. HAProxy is reloaded only if something other than its servers
+//! changes. Its `description` setting identifies the configuration that it is running.
 //!
-//! **Architecture invariant:** what HAProxy is given is made of the fleet and of this balancer's settings alone, in the order of the
-//! nodes' names. Two balancers agree on names, cookies and places in the hash without knowing each other.
+//! **Architecture invariant:** HAProxy's configuration depends only on the fleet and on this balancer's settings, and
+//! lists nodes in name order. Two balancers therefore agree on server names, cookies and hash positions without
+//! communicating.
 //!
-//! The module tree in reading order: `balancer` is the loop; `fleet`, `settings`, `live` and `following` are pure; `agents`, `opener` and
-//! `program` are the sockets, `files` and `certificate` the disk.
+//! `balancer` has the main loop. `settings`, `live` and `reconcile` do no I/O.
 
 mod balancer;
 

@@ -1,6 +1,6 @@
-//! What a running HAProxy says of itself, and the same as a file that the next one starts with.
+//! Parses the server table of a running HAProxy, and writes the state file from which the next HAProxy starts.
 //!
-//! Both are the table of `show servers state` (HAProxy's Management Guide, 9.3).
+//! Both use the format of `show servers state` (HAProxy Management Guide, section 9.3).
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 use mediamtx_config::haproxy::LiveServer;
 use mtxfleet_proxy::fleet::Member;
 
-/// Bits of `srv_admin_state`: somebody forced maintenance, or a drain; an agent's word sets and clears the same.
+/// The `srv_admin_state` bit for forced maintenance. `DRAIN` is the bit for a forced drain. Agent checks set and clear
+/// the same bits.
 const MAINTENANCE: u32 = 0x01;
 const DRAIN: u32 = 0x08;
 
@@ -17,25 +18,25 @@ const COLUMNS: &str = "# be_id be_name srv_id srv_name srv_addr srv_op_state srv
                        srv_agent_state bk_f_forced_id srv_f_forced_id srv_fqdn srv_port srvrecord srv_use_ssl \
                        srv_check_port srv_check_addr srv_agent_addr srv_agent_port";
 
-/// One server of one backend.
+/// One server in one HAProxy backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
     pub backend: String,
     pub name: String,
     pub id: u32,
     pub address: SocketAddr,
-    /// Where its agent says its word; 0 where HAProxy does not tell.
+    /// The port of the agent check, or 0 if HAProxy does not report it.
     agent_port: u16,
-    /// HAProxy speaks TLS with it.
+    /// Whether HAProxy connects to the server over TLS.
     pub has_tls: bool,
-    /// Its checks succeed.
+    /// Whether the server's health checks pass.
     pub is_up: bool,
     admin: u32,
     weight: u32,
 }
 
 impl Server {
-    /// Nobody new is sent there, whoever ordered that.
+    /// Whether the server is in drain or maintenance, and so gets no new connections.
     pub const fn is_closed(&self) -> bool {
         self.admin & (MAINTENANCE | DRAIN) != 0
     }
@@ -49,7 +50,7 @@ impl Server {
     }
 }
 
-/// Servers in the answer to `show servers state`; lines that are not understood are left out.
+/// Parses the output of `show servers state`. Lines that cannot be parsed are skipped.
 pub fn servers(table: &str) -> Vec<Server> {
     let mut lines = table.lines();
     let Some(columns) = lines.find_map(|line| line.strip_prefix("# ")) else { return Vec::new() };
@@ -64,7 +65,7 @@ pub fn servers(table: &str) -> Vec<Server> {
             address: SocketAddr::new(field("srv_addr")?.parse::<IpAddr>().ok()?, field("srv_port")?.parse().ok()?),
             agent_port: field("srv_agent_port").and_then(|port| port.parse().ok()).unwrap_or_default(),
             has_tls: field("srv_use_ssl") == Some("1"),
-            // 0 is stopped; 1 to 3 are on their way up, up, on their way down.
+            // State 0 is stopped. States 1 to 3 are starting, running and stopping.
             is_up: field("srv_op_state")? != "0",
             admin: field("srv_admin_state")?.parse().ok()?,
             weight: field("srv_uweight")?.parse().ok()?,
@@ -73,11 +74,12 @@ pub fn servers(table: &str) -> Vec<Server> {
     lines.map_while(|line| (!line.is_empty()).then(|| read(line))).flatten().collect()
 }
 
-/// Servers that are gone stay until a reload. HAProxy looks at each of them, so there is one when they are this many.
+/// HAProxy is reloaded when it has more than this many removed servers. They stay until a reload, and HAProxy still
+/// iterates over them.
 const LEFT: usize = 200;
 
-/// What a running HAProxy cannot change of its servers: their places in the consistent hash, which depend on their ids, and whether they
-/// speak TLS.
+/// Whether HAProxy must be reloaded. A running HAProxy cannot change a server's TLS setting or its ID, which determines
+/// its position in the consistent hash. A reload also removes retired servers.
 pub fn must_reload(live: &[Server], wanted: &[LiveServer]) -> bool {
     let differs = |live: &Server, wanted: &LiveServer| {
         let (same_name, same_id) = (live.name == wanted.name, live.id == wanted.id);
@@ -86,17 +88,18 @@ pub fn must_reload(live: &[Server], wanted: &[LiveServer]) -> bool {
     live.iter().any(|live| wanted.iter().any(|wanted| differs(live, wanted))) || live.len() > wanted.len() + LEFT
 }
 
-/// The state that a server is to start in: as it was, or as the fleet says where that is not known.
+/// The inputs for a server's initial state. The previous state is kept if it is known, and otherwise the fleet's state
+/// is used.
 #[derive(Debug)]
 pub struct InitialState<'a> {
     pub server: &'a LiveServer,
     pub node: &'a Member,
     pub live: Option<&'a Server>,
-    /// It is closed since the fleet wanted that, and not an operator.
+    /// Whether the server was closed because of the fleet's state and not by an operator.
     pub closed_by_fleet: bool,
 }
 
-/// The file that `server-state-file` names.
+/// Renders the file that HAProxy's `server-state-file` setting names.
 pub fn state_file(servers: &[InitialState<'_>]) -> String {
     let mut text = format!("1\n{COLUMNS}\n");
     for &InitialState { server, node, live, closed_by_fleet } in servers {
@@ -106,7 +109,8 @@ pub fn state_file(servers: &[InitialState<'_>]) -> String {
         let weight = live.map_or(100, |live| live.weight);
         let LiveServer { backend, name, id, address, agent, tls, .. } = server;
         let tls = u8::from(*tls);
-        // Checks: the last one passed (15, 3), health is full (2 where one success is enough), and both kinds are on (6, 22).
+        // The constants say that the last check passed (15, 3) and that health and agent checks are enabled (6, 22). A
+        // health of 2 is full when one success is enough.
         _ = writeln!(
             text,
             "1 {backend} {id} {name} {ip} {state} {admin} {weight} 100 0 15 3 {state} 6 22 0 1 - {port} - {tls} 0 - {agent_ip} {agent_port}",

@@ -1,5 +1,6 @@
-//! Whoever plays HLS waits for whole segments, where nobody has played that stream for a minute. So while a node drains, HAProxy is asked
-//! for what is watched there: the nodes that its viewers will be sent to have it ready.
+//! Opens HLS streams in advance while a node drains. An HLS player must wait for whole segments if the stream has not
+//! been played on that node for a minute. Requesting the draining node's streams through HAProxy prepares them on the
+//! nodes that will get its viewers.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,30 +12,30 @@ use tokio::task::JoinSet;
 
 use crate::settings::Frontends;
 
-/// HAProxy has heard by then that the node takes nobody.
+/// The delay after a drain starts, by which time HAProxy has stopped sending new clients to the node.
 const BEGIN_AFTER: Duration = Duration::from_secs(2);
 
-/// MediaMTX closes after a minute what nobody plays.
+/// The interval between requests. MediaMTX closes an HLS stream that has had no player for a minute.
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-/// A keyframe and a segment take some seconds.
+/// The request timeout, which allows for the wait for a keyframe and a segment.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub struct Opener {
     client: reqwest::Client,
-    /// HAProxy's own.
+    /// The base URL of HAProxy's own HLS frontend.
     hls: String,
-    /// By `warm` the agents know that nobody watches.
+    /// The query string. Its `warm` parameter tells agents not to count the request as a viewer.
     query: String,
     next: Option<Mono>,
 }
 
 impl Opener {
-    /// `None` where no HLS is served.
+    /// Returns `None` if the balancer does not serve HLS.
     ///
     /// # Errors
-    /// When there is no client for HTTP.
+    /// Fails if the HTTP client cannot be created.
     pub fn new(frontends: &Frontends) -> Result<Option<Self>, reqwest::Error> {
         let Some((bind, _)) = frontends.hls else { return Ok(None) };
         let ip = match bind.ip() {
@@ -43,7 +44,7 @@ impl Opener {
             IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
         };
         let scheme = if frontends.tls.is_some() { "https" } else { "http" };
-        // The certificate is for the name that viewers know.
+        // Skip verification, because the certificate is issued for the public name and not for this local address.
         let client = reqwest::Client::builder().no_proxy().timeout(TIMEOUT).tls_danger_accept_invalid_certs(true);
         Ok(Some(Self {
             client: client.build()?,
@@ -53,7 +54,8 @@ impl Opener {
         }))
     }
 
-    /// Soon after a drain begins, and again as long as there is one.
+    /// Whether the streams should be requested now. That is shortly after a drain starts, and periodically while it
+    /// lasts.
     pub fn is_due(&mut self, now: Mono, is_draining: bool) -> bool {
         if !is_draining {
             self.next = None;
@@ -70,7 +72,7 @@ impl Opener {
         let ask = |stream: StreamName| self.client.get(format!("{}/{stream}/index.m3u8?{}", self.hls, self.query));
         let mut asking: Vec<_> = streams.into_iter().map(ask).collect();
         tokio::spawn(async move {
-            // Where one wants a login, the others would only be refused, too.
+            // If the first stream requires authentication, the others would be rejected too.
             let Some(first) = asking.pop() else { return };
             if first.send().await.is_ok_and(|answer| answer.status() == StatusCode::UNAUTHORIZED) {
                 return;
@@ -90,7 +92,7 @@ mod tests {
         let hls = Some((SocketAddr::from(([0, 0, 0, 0], 9888)), 8888));
         let frontends = Frontends { name: "lb-1".to_owned(), hls, ..Frontends::default() };
         let mut opener = Opener::new(&frontends).unwrap().expect("HLS is served");
-        assert_eq!(opener.hls, "http://127.0.0.1:9888", "no address is everywhere");
+        assert_eq!(opener.hls, "http://127.0.0.1:9888", "a wildcard address is reached through loopback");
         let mut due = |second, is_draining| opener.is_due(Mono(Duration::from_secs(second)), is_draining);
         let of_one: Vec<u64> = (10..100).filter(|second| due(*second, true)).collect();
         assert_eq!(of_one, [12, 42, 72]);

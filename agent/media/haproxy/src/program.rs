@@ -1,4 +1,4 @@
-//! HAProxy itself: its process, its runtime API and its master's.
+//! Starts the HAProxy process, and talks to its runtime API and its master socket.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,10 +14,10 @@ use tokio::time::Instant;
 
 use crate::live::{self, Server};
 
-/// It answers in a millisecond unless the machine is busy.
+/// The timeout for one command. HAProxy responds within a millisecond unless the machine is busy.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One that cannot start is started again after this.
+/// The minimum time between attempts to start HAProxy.
 const START_AGAIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -26,17 +26,18 @@ pub struct Program {
     config: PathBuf,
     stats: PathBuf,
     master: PathBuf,
-    /// `None`: it was started by somebody else, or before this program, or its end was told.
+    /// The HAProxy process, or `None` if this program did not start it or has already logged its exit.
     child: Option<Child>,
     started: Option<Instant>,
 }
 
-/// How it runs now.
+/// The state of a running HAProxy.
 #[derive(Debug)]
 pub struct Running {
-    /// Of the settings that it was started with.
+    /// The hash that identifies the settings with which HAProxy was started.
     pub description: String,
-    /// It places servers by a hash of their ids (`Haproxy::hashes_ids`).
+    /// Whether this HAProxy version positions servers in the consistent hash by a hash of their IDs
+    /// (`Haproxy::hashes_ids`).
     pub hashes_ids: bool,
     pub servers: Vec<Server>,
 }
@@ -48,17 +49,17 @@ impl Program {
         Self { binary: binary.to_owned(), config, stats, master, child: None, started: None }
     }
 
-    /// As [`Running::hashes_ids`], of the one that would be started; `false` when it does not say its version.
+    /// Returns [`Running::hashes_ids`] for the configured binary, or false if its version cannot be determined.
     pub fn hashes_ids(&self) -> bool {
         let said = std::process::Command::new(&self.binary).arg("-v").stdin(Stdio::null()).output();
         let said = said.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
         hashes_ids(version(&said))
     }
 
-    /// `None` when it does not run.
+    /// Queries the running HAProxy. Returns `None` if it is not running.
     ///
     /// # Errors
-    /// It runs and does not answer.
+    /// Fails if HAProxy is running but does not respond.
     pub async fn look(&self) -> io::Result<Option<Running>> {
         let info = match ask(&self.stats, "show info").await {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
@@ -72,60 +73,63 @@ impl Program {
         Ok(Some(Running { description, hashes_ids, servers }))
     }
 
-    /// Starts it, unless that was done and it has not ended yet. It outlives this program. `binds`: where it will listen.
+    /// Starts HAProxy, unless the process started earlier is still running. HAProxy outlives this program. `binds` are
+    /// the addresses that it will listen on.
     ///
     /// # Errors
-    /// When there is no such program, or another one listens there ([`io::ErrorKind::AddrInUse`]).
+    /// Fails if the binary cannot be run, or with [`io::ErrorKind::AddrInUse`] if another process listens on one of the
+    /// addresses.
     pub fn start(&mut self, binds: impl IntoIterator<Item = SocketAddr>) -> io::Result<()> {
         if let Some(child) = &mut self.child {
             let Some(status) = child.try_wait()? else { return Ok(()) };
             if self.started.is_some_and(|started| started.elapsed() < START_AGAIN) {
                 return Ok(());
             }
-            tracing::error!(%status, "HAProxy has ended; its last lines say why");
+            tracing::error!(%status, "HAProxy exited; see its last log lines for the reason");
             self.child = None;
         }
         all_free(binds)?;
         let mut command = Command::new(&self.binary);
         command.arg("-W").arg("-S").arg(&self.master).arg("-f").arg(&self.config).stdin(Stdio::null());
-        // Ctrl-C ends this program alone.
+        // Use a separate process group, so that Ctrl-C stops only this program.
         command.process_group(0);
         let named = |error: io::Error| {
             let program = self.binary.display();
             io::Error::new(
                 error.kind(),
-                format!("{program} does not start: {error}; install HAProxy, or give --haproxy"),
+                format!("cannot start {program}: {error}; install HAProxy, or set its path with --haproxy"),
             )
         };
         self.child = Some(command.spawn().map_err(named)?);
         self.started = Some(Instant::now());
-        tracing::info!(config = %self.config.display(), "HAProxy is started");
+        tracing::info!(config = %self.config.display(), "started HAProxy");
         Ok(())
     }
 
-    /// Another worker takes over the listeners; the one before keeps its connections until they end.
+    /// Reloads HAProxy. A new worker takes over the listeners, and the old worker keeps its connections until they
+    /// close.
     ///
     /// # Errors
-    /// When the master does not answer.
+    /// Fails if the master process does not respond.
     pub async fn reload(&self) -> io::Result<()> {
         ask(&self.master, "reload").await.map(drop)
     }
 
-    /// One command for the runtime API, and what it says.
+    /// Sends one command to the runtime API and returns the response.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// Fails if HAProxy does not respond.
     pub async fn tell(&self, command: &str) -> io::Result<String> {
         ask(&self.stats, command).await.map(|answer| answer.trim().to_owned())
     }
 }
 
-/// What `haproxy -v` says, from the version on.
+/// Returns the output of `haproxy -v`, starting at the version number.
 fn version(said: &str) -> &str {
     said.split_once("version ").map_or("", |(_, version)| version)
 }
 
-/// Such as `3.0.11-1+deb13u1`.
+/// Whether a version such as `3.0.11-1+deb13u1` is one of the releases that hash server IDs.
 fn hashes_ids(version: &str) -> bool {
     let mut numbers = version.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse().ok());
     let (branch, patch) = ((numbers.next(), numbers.next()), numbers.next().unwrap_or(0));
@@ -137,7 +141,7 @@ async fn ask(socket: &Path, command: &str) -> io::Result<String> {
     let asking = async {
         let mut stream = UnixStream::connect(socket).await?;
         stream.write_all(format!("{command}\n").as_bytes()).await?;
-        // The master goes on reading until then.
+        // The master socket keeps reading until the write side is closed.
         stream.shutdown().await?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await?;
@@ -181,7 +185,7 @@ mod tests {
         let mut program = Program::new(Path::new("true"), Path::new("/nowhere"));
         program.start([]).unwrap();
         program.child.as_mut().unwrap().wait().await.unwrap();
-        // Long ago.
+        // Pretend that the restart delay has passed.
         program.started = None;
         let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let failed = program.start([other.local_addr().unwrap()]).unwrap_err();

@@ -1,4 +1,4 @@
-//! From the fleet to HAProxy's settings.
+//! Builds HAProxy's settings from the balancer's options and the current fleet.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -8,41 +8,41 @@ use mtxfleet_proxy::fleet::{Fleet, Member, server_name};
 use mtxfleet_proxy::process::{Bind, Who};
 use mtxfleet_wire::{NodeId, Role, fnv1a};
 
-/// The file with the certificates of the fleet, by which HAProxy verifies nodes.
+/// The file with the fleet's certificates, which HAProxy uses to verify nodes.
 pub const TRUSTED: &str = "nodes.pem";
 
-/// Where clients connect, and what else an operator chooses.
+/// The addresses on which the balancer accepts clients, and its other options.
 #[derive(Debug, Clone, Default)]
 pub struct Frontends {
-    /// This balancer's name, different for each: phase 2 of a drain waits for it by this name.
+    /// This balancer's unique name. Phase 2 of a drain waits for each balancer by name.
     pub name: String,
-    /// Cameras.
+    /// The address for cameras that publish over RTSP.
     pub ingestion: Option<SocketAddr>,
-    /// RTSP readers.
+    /// The address for RTSP readers.
     pub distribution: Option<SocketAddr>,
-    /// HLS players, and the port of HLS on every distribution node.
+    /// The address for HLS players, and the HLS port of the distribution nodes.
     pub hls: Option<(SocketAddr, u16)>,
-    /// WebRTC players (WHEP), and the port of WHEP on every distribution node.
+    /// The address for WebRTC (WHEP) players, and the WHEP port of the distribution nodes.
     pub whep: Option<(SocketAddr, u16)>,
-    /// Cameras that publish by RTMP, and who reads by it.
+    /// The address for cameras that publish over RTMP. `distribution_rtmp` is the address for RTMP readers.
     pub ingestion_rtmp: Option<SocketAddr>,
     pub distribution_rtmp: Option<SocketAddr>,
-    /// The port of RTMP on every node.
+    /// The RTMP port of every node.
     pub rtmp_port: u16,
-    /// Connections at once.
+    /// The maximum number of concurrent connections.
     pub max_connections: Option<u32>,
-    /// Workers that reach no agent but through here.
+    /// The address for workers that can reach the agents only through the balancer.
     pub agents: Option<SocketAddr>,
-    /// Tell RTSP servers the clients' own addresses.
+    /// Whether to send the client's address to RTSP servers with the PROXY protocol.
     pub send_proxy: bool,
-    /// Players come through TLS alone, and RTSP is served so, too (none).
+    /// The TLS settings. If they are set, players must use TLS, and RTSP is also offered over TLS.
     pub tls: Option<Tls>,
-    /// HAProxy serves RTSP, and viewers are cut off with their nodes.
+    /// Whether HAProxy proxies RTSP itself. Viewers are then disconnected when their node drains or fails.
     pub rtsp_by_haproxy: bool,
 }
 
 impl Frontends {
-    /// Every address that HAProxy listens on for clients.
+    /// Returns every address on which HAProxy listens for clients.
     pub fn binds(&self) -> impl Iterator<Item = SocketAddr> {
         let players = [self.hls, self.whep].map(|frontend| frontend.map(|(bind, _)| bind));
         let others = [self.ingestion_rtmp, self.distribution_rtmp, self.agents];
@@ -50,7 +50,7 @@ impl Frontends {
         others.into_iter().chain(players).flatten().chain(rtsp)
     }
 
-    /// Where RTSP is served.
+    /// Returns the addresses on which RTSP is served.
     pub fn rtsp(&self) -> impl Iterator<Item = Bind> {
         let tls = self.tls.as_ref();
         let binds = [
@@ -62,7 +62,7 @@ impl Frontends {
         binds.into_iter().filter_map(|(address, who, tls)| Some(Bind { address: address?, who, tls }))
     }
 
-    /// What HAProxy is to run with in front of this fleet. The folder holds its files.
+    /// Returns HAProxy's settings for this fleet. `dir` is the directory for HAProxy's files.
     pub fn settings(&self, fleet: &Fleet, dir: &Path) -> Haproxy {
         let path = |name: &str| Some(dir.join(name).display().to_string());
         let verified = |server: Server| Server { tls: true, trusted: path(TRUSTED), ..server };
@@ -70,7 +70,7 @@ impl Frontends {
             let nodes = fleet.nodes.iter().filter(|(_, node)| node.role == role);
             let server = nodes.map(|(id, node)| {
                 let at = |port| Server::new(server_name(id), SocketAddr::new(node.rtsp.ip(), port), node.agent_check);
-                // Where RTSP is served elsewhere, its checks are all that HAProxy sends.
+                // If another process serves RTSP, HAProxy uses these servers only for health checks.
                 match (port, node.offers.rtsps.as_ref().filter(|_| self.rtsp_by_haproxy)) {
                     (Some(port), _) if node.offers.players => verified(at(port)),
                     (Some(port), _) => at(port),
@@ -121,18 +121,19 @@ fn is_fleets(node: &Member, fingerprint: &str) -> bool {
     mtxfleet_tls::fingerprints(node.offers.pem.as_bytes()).any(|fleets| fleets == fingerprint)
 }
 
-/// What [`TRUSTED`] holds; nothing while no server of these settings is verified. HAProxy reads it only when it is loaded, and only if one
-/// is.
+/// Returns the contents of [`TRUSTED`], or an empty string if no server is verified. HAProxy reads the file only when
+/// it loads a configuration that has a verified server.
 pub fn trusted(settings: &Haproxy, fleet: &Fleet) -> String {
     let is_read = settings.live_servers().iter().any(|server| server.is_verified);
     let all = fleet.nodes.values().filter(|_| is_read).map(|node| node.offers.pem.as_str());
     all.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
 }
 
-/// Names everything in the file but which servers it has; and the certificate, which HAProxy read together with it.
+/// Returns a hash of the certificate and of the whole configuration except the list of servers. HAProxy must be
+/// reloaded when it changes.
 ///
 /// # Errors
-/// When HAProxy would refuse the settings.
+/// Fails if the settings are invalid.
 pub fn description(
     frontends: &Frontends,
     dir: &Path,

@@ -1,4 +1,4 @@
-//! The pure part: what HAProxy is told, and how it starts.
+//! Tests the commands sent to HAProxy and its initial server states, without running HAProxy.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::settings::{Frontends, description};
 
 const READERS: &str = "distribution_rtsp";
 
-/// A balancer's view of the world, by the second.
+/// A balancer's state, with time in whole seconds.
 #[derive(Default)]
 struct World {
     now: u64,
@@ -24,7 +24,7 @@ struct World {
 }
 
 impl World {
-    /// With these servers open in HAProxy.
+    /// Creates a balancer whose HAProxy was started with these nodes.
     fn with(states: &[(u8, NodeState)]) -> Self {
         let mut world = Self::default();
         world.hear(states);
@@ -63,7 +63,7 @@ impl World {
         self.following.step(self.mono(), &self.fleet, &wanted, &self.live)
     }
 
-    /// An agent says the same again each second, for some seconds.
+    /// Runs five one-second steps in which an agent reports the same states, and returns the commands.
     fn steps(&mut self, states: &[(u8, NodeState)]) -> Vec<String> {
         let step = |_| {
             self.hear(states);
@@ -72,7 +72,7 @@ impl World {
         (0..5).flat_map(step).collect()
     }
 
-    /// Somebody other than the balancer does it.
+    /// Sets a server's admin state from outside the balancer, as an operator or an agent check would.
     fn set(&mut self, number: u8, admin: u8) {
         let name = format!(" dist-{number} ");
         let open = |line: &str| {
@@ -112,13 +112,13 @@ fn haproxy_speaks_tls_with_a_node_that_speaks_nothing_else_and_plainly_again_whe
     };
     for tls in [true, false] {
         hear(&mut world, 1, Some(tls));
-        assert!(must_reload(&world.live, &world.wanted()), "a server that runs cannot change that");
+        assert!(must_reload(&world.live, &world.wanted()), "a running server cannot change its TLS setting");
         world.live = servers(&world.state());
         hear(&mut world, 1, None);
-        assert!(!must_reload(&world.live, &world.wanted()), "its agent has only just started");
+        assert!(!must_reload(&world.live, &world.wanted()), "the node's TLS setting is unknown just after its agent starts");
     }
     hear(&mut world, 2, None);
-    assert_eq!(world.step(), [""; 0], "nobody knows yet what it speaks");
+    assert_eq!(world.step(), [""; 0], "the node is not added until its TLS setting is known");
     hear(&mut world, 2, Some(true));
     assert!(world.step()[0].ends_with(" ssl check-ssl verify none"));
 }
@@ -132,10 +132,10 @@ fn what_an_operator_closed_stays_closed_and_what_the_fleet_closed_opens_with_its
 
     world.set(1, 0);
     world.set(2, 8);
-    assert_eq!(world.steps(&[(1, Active), (2, Offline)]), [""; 0], "its agent's word");
+    assert_eq!(world.steps(&[(1, Active), (2, Offline)]), [""; 0], "the agent check closed the server");
     let told = world.steps(&both);
-    assert_eq!(told[0], format!("enable health {READERS}/dist-2"), "it may have been added right before a restart");
-    assert_eq!(told[2], format!("set server {READERS}/dist-2 state ready"), "it missed the next word");
+    assert_eq!(told[0], format!("enable health {READERS}/dist-2"), "the server may have been added just before a restart");
+    assert_eq!(told[2], format!("set server {READERS}/dist-2 state ready"), "HAProxy missed the agent's ready");
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn a_drained_node_is_closed_where_its_agent_could_not_say_so_but_not_on_old_news
     world.set(2, 0);
     world.now += 60;
     let told: Vec<String> = (0..5).flat_map(|_| world.step()).collect();
-    assert_eq!(told, [""; 0], "it may be back, and nobody tells this balancer");
+    assert_eq!(told, [""; 0], "the node may be back in service without this balancer knowing");
 }
 
 #[test]
@@ -184,11 +184,11 @@ fn a_node_is_gone_when_no_agent_knows_it_and_its_server_is_down() {
         world.hear(&[(1, Active)]);
     }
     world.fleet.forget(|_| true);
-    assert_eq!(world.step(), [""; 0], "a server that is up serves on: the agents may be cut off");
+    assert_eq!(world.step(), [""; 0], "a healthy server stays, because the agents may be partitioned");
     world.fleet.forget(|node| node.as_str() == "dist-1");
     let told = world.step();
     assert_eq!(told.last().unwrap(), &format!("set server {READERS}/dist-2 state maint"));
-    assert!(!told.iter().any(|order| order.starts_with("del ")), "HAProxy 2.6 crashes where somebody is connected");
+    assert!(!told.iter().any(|order| order.starts_with("del ")), "HAProxy 2.6 crashes if a server with clients is deleted");
 }
 
 #[test]
@@ -222,17 +222,17 @@ fn a_balancer_that_is_pointed_at_another_fleet_follows_that_one_alone() {
     let mut fleet = World::with(&[(1, Active), (2, Active)]).fleet;
     assert!(fleet.is_led_by(named, "ours"));
     assert!(!fleet.is_led_by(learnt, "another"));
-    assert_eq!(fleet.nodes.len(), 1, "its node is that one's");
+    assert_eq!(fleet.nodes.len(), 1, "the node that belongs to another fleet is removed");
     for _ in 0..50 {
-        assert!(!fleet.is_led_by(named, "another"), "its name leads to both for a while");
+        assert!(!fleet.is_led_by(named, "another"), "the agent's name resolves to both fleets for a while");
         assert!(fleet.is_led_by(named, "ours"));
     }
     let known = serde_json::to_string(&fleet).unwrap();
     assert!((0..20).any(|_| fleet.is_led_by(named, "another")) && fleet.nodes.is_empty());
     for agents in 1..4 {
         let mut again = serde_json::from_str::<Fleet>(&known).unwrap().after_start(agents);
-        assert!(again.is_led_by(learnt, "ours"), "it may answer first");
-        assert_eq!((1..).find(|_| again.is_led_by(named, "another")), Some(agents), "all that were named say so");
+        assert!(again.is_led_by(learnt, "ours"), "a discovered agent may respond first");
+        assert_eq!((1..).find(|_| again.is_led_by(named, "another")), Some(agents), "all configured agents must agree");
         assert!(again.nodes.is_empty());
     }
 }

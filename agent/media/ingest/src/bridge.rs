@@ -1,5 +1,6 @@
-//! A keyframe for a node that begins between two of them: it records from a keyframe on, and no further than 5 s behind the clock
-//! (`SENT_AT_ONCE` in `held`). So it is given the last one again, as if it had been sent right before. No I/O.
+//! Repeats the last keyframe for a node that joins a stream between keyframes. MediaMTX starts recording only at a
+//! keyframe, and tolerates at most 5 s of backlog (`MAX_REPLAY` in `held`). If the last keyframe is older than that, a
+//! copy of it is rewritten to look as if it had just been sent. This module does no I/O.
 
 mod order;
 
@@ -8,25 +9,28 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use self::order::Layout;
 use crate::video::{SECOND, payload, units};
 
-/// In ticks of the 90 kHz clock that video has (RFC 6184, section 8.2.1).
+/// How far the injected keyframe precedes the next frame by default, in ticks of the 90 kHz video clock (RFC 6184,
+/// section 8.2.1).
 const BEFORE: u32 = 3_000;
 
-/// Packets that hold several units of H.264, and a part of one (RFC 6184, section 5.2).
+/// The H.264 payload types for aggregation packets (STAP-A) and fragmentation units (FU-A), from RFC 6184, section 5.2.
 const SEVERAL: u8 = 24;
 const PART: u8 = 28;
 
-/// What is known of a camera's pictures.
+/// Holds a camera's last keyframe and builds copies of it.
 #[derive(Debug, Default)]
 pub struct Bridge {
-    /// Of the last keyframe that is over, as pieces of whole interleaved packets, which may have others between them.
+    /// The last complete keyframe, as chunks of whole interleaved packets. The chunks may also contain packets of other
+    /// tracks.
     pub keyframe: Vec<Bytes>,
-    /// The parameter sets that it has announced, if it speaks H.264.
+    /// The parameter sets from the camera's SDP, if the video is H.264.
     pub h264: Option<Vec<Vec<u8>>>,
 }
 
 impl Bridge {
-    /// The keyframe, to be sent right before the packets of `next`. It takes the place of the picture that is shown last of those before,
-    /// with whose packets `replaced` begins: so all that follows is as after any keyframe, also where pictures are sent out of order.
+    /// Builds a copy of the keyframe to send immediately before the packets in `next`. `replaced` starts with the
+    /// earlier frame that is last in display order. The copy takes that frame's timestamp and picture order count, so
+    /// the following frames are valid even if the stream has B-frames.
     pub fn before(&self, replaced: &[u8], next: &[u8]) -> Bytes {
         let [b'$', channel, _, _, _, _, high, low, a, b, c, d, ..] = *next else { return Bytes::new() };
         let following = u32::from_be_bytes([a, b, c, d]);
@@ -57,7 +61,7 @@ impl Bridge {
         self.keyframe.iter().flat_map(move |piece| of_channel(piece, channel))
     }
 
-    /// The number that the copy is to have.
+    /// Returns the slice header layout and the picture order count for the copy.
     fn order(&self, channel: u8, replaced: &[u8]) -> Option<(Layout, u32)> {
         let sent = self.keyframe(channel).flat_map(|(_, payload)| whole_units(payload));
         let layout = sent.chain(self.h264.as_ref()?.iter().map(Vec::as_slice)).find_map(Layout::of)?;
@@ -69,13 +73,14 @@ impl Bridge {
         });
         let mut numbers = slices.filter_map(|(kind, slice)| layout.read(kind & 0x1f, slice));
         let number = numbers.next()?;
-        // Most count in twos. MediaMTX knows the others by an odd one.
+        // Most encoders count in steps of two. MediaMTX detects steps of one by an odd count, so make the copy's count
+        // odd in that case.
         let is_odd = number % 2 == 0 && numbers.any(|number| number % 2 == 1);
         Some((layout, number.wrapping_sub(is_odd.into())))
     }
 }
 
-/// `None` where no slice of a keyframe begins in it.
+/// Rewrites the picture order count in an RTP payload. Returns `None` if no IDR slice starts in the payload.
 fn renumbered(payload: &[u8], layout: Layout, number: u32) -> Option<Vec<u8>> {
     match payload {
         [first, part, slice @ ..] if first & 0x1f == PART && part & 0x9f == 0x85 => {
@@ -102,13 +107,13 @@ fn whole_units(payload: &[u8]) -> Vec<&[u8]> {
     }
 }
 
-/// Each as all that stands before its payload, and that.
+/// Returns the RTP packets on `channel`, each split into its headers (interleaved and RTP) and its payload.
 fn of_channel(bytes: &[u8], channel: u8) -> impl Iterator<Item = (&[u8], &[u8])> {
     let of_channel = packets(bytes).filter(move |packet| packet[1] == channel);
     of_channel.filter_map(|packet| Some(packet.split_at(packet.len() - payload(&packet[4..])?.1.len())))
 }
 
-/// With the four bytes before each (RFC 2326, section 10.12).
+/// Splits interleaved data into packets, each including its four-byte prefix (RFC 2326, section 10.12).
 fn packets(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let [b'$', _, high, low, ..] = bytes else { return None };
@@ -150,16 +155,16 @@ mod tests {
         [&[b'$', 0, 0, 12 + payload.len() as u8, 0x80, 96][..], &[0; 10], payload].concat()
     }
 
-    /// The beginnings of what OpenH264 writes: its sequence parameter set, a keyframe, and the 30th picture after that.
+    /// The first bytes of three NAL units from OpenH264: the SPS, a keyframe, and the 30th frame after the keyframe.
     const SET: &[u8] = &[0x67, 0x42, 0xd0, 0x0b, 0x8c, 0x8d, 0x41, 0x46, 0x90, 0x0f, 0x08, 0x84, 0x6a];
     const KEYFRAME: &[u8] = &[0x65, 0xb8, 0x00, 0x04, 0x00, 0x00, 0x17, 0xff, 0xff, 0xe1, 0xe8, 0xa0, 0x00, 0x20];
     const LATER: &[u8] = &[0x61, 0xe0, 0x07, 0x80, 0x0f, 0x3e, 0x40, 0x77, 0x82, 0x66, 0x53, 0x84];
 
     #[test]
     fn the_copy_has_the_number_of_the_picture_that_it_replaces_however_it_is_packed() {
-        let layout = Layout::of(SET).expect("its pictures are numbered");
+        let layout = Layout::of(SET).expect("the SPS should use pic_order_cnt_type 0");
         assert_eq!((layout.read(5, &KEYFRAME[1..]), layout.read(1, &LATER[1..])), (Some(0), Some(60)));
-        let wanted = layout.write(&KEYFRAME[1..], 60).expect("whole");
+        let wanted = layout.write(&KEYFRAME[1..], 60).expect("the slice header is complete");
         assert_eq!((layout.read(5, &wanted), layout.write(&wanted, 0).as_deref()), (Some(60), Some(&KEYFRAME[1..])));
         let several =
             |slice: &[u8]| [&[0x78, 0, SET.len() as u8], SET, &[0, slice.len() as u8 + 1, 0x65], slice].concat();

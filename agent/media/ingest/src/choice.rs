@@ -1,20 +1,22 @@
-//! Which node takes a camera: the same one at every balancer, unless that has more than its share. No I/O.
+//! Chooses the ingestion node for a camera. Every balancer picks the same node for a given path, unless that node is
+//! overloaded. This module does no I/O.
 
 use std::cmp::Reverse;
 
 use mtxfleet_rtsp::node::Node;
 use mtxfleet_wire::{NodeId, Role, rendezvous_score};
 
-/// A node may have so much more than its share before cameras go to their next one.
+/// The bounded-load factor. Once a node has this multiple of its fair share of cameras, new cameras go to their next
+/// choice.
 const OVER_SHARE: f64 = 1.25;
 
-/// Nodes that take new cameras, the best first: by rendezvous hashing with bounded loads.
+/// Returns the nodes that accept new cameras in order of preference, using rendezvous hashing with bounded loads.
 pub fn ranked(nodes: &[Node], path: &str, load: impl Fn(&NodeId) -> usize) -> Vec<Node> {
     let mut open: Vec<&Node> = nodes.iter().filter(|node| node.role == Role::Ingestion && node.is_open).collect();
     let all: usize = open.iter().map(|node| load(&node.id)).sum();
     let weights: f64 = open.iter().map(|node| node.weight).sum();
     let is_full = |node: &Node| load(&node.id) as f64 * weights >= (all + 1) as f64 * node.weight * OVER_SHARE;
-    // Positive, so that its bits are in its order.
+    // The score is positive, so its bit pattern sorts in numeric order.
     let score = |node: &Node| Reverse(rendezvous_score(path, node.id.as_str(), node.weight).to_bits());
     open.sort_by_cached_key(|node| (!node.is_alive, is_full(node), score(node)));
     open.into_iter().cloned().collect()
@@ -54,7 +56,7 @@ mod tests {
         let place = |nodes: &[Node]| ranked(nodes, "site/gate", |_| 1).swap_remove(0).id;
         let (mut four, here) = (nodes(4), place(&nodes(4)));
         four.reverse();
-        assert_eq!(place(&four), here, "in whatever order they are told");
+        assert_eq!(place(&four), here, "the order of the node list should not matter");
     }
 
     #[test]

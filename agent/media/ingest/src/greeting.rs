@@ -1,4 +1,5 @@
-//! A connection until it is known what it is. Its requests are passed on to a node as they are, and so are the answers.
+//! Handles a new connection on a camera port until the balancer knows whether it can hold it. Requests and responses
+//! are forwarded unchanged between the client and one node.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,16 +18,17 @@ use crate::Publishing;
 use crate::handshake::{self, Connection, Handshake, next};
 use crate::held::Held;
 
-/// A client that says nothing for so long, or a node that does not answer. What a node asks for a login may be slow.
+/// How long to wait for the client's next request or the node's response. It is long because the node's authentication
+/// server may be slow.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 
-/// What a camera has said so far, as far as its node accepted it.
+/// The camera's requests that the node has accepted so far.
 #[derive(Default)]
 struct Accepted {
     announce: Option<Request<Vec<u8>>>,
-    /// With the interleaved channel of each.
+    /// The SETUP requests, each with its interleaved RTP channel.
     setups: Vec<(Request<Vec<u8>>, u8)>,
-    /// Something of it is good for this one node only.
+    /// The reason why the session cannot be replayed to another node, if any.
     cannot_be_held: Option<&'static str>,
 }
 
@@ -41,15 +43,15 @@ pub(crate) async fn serve(
         splice.run_in(slot, &publishing.settings.successor).await
     };
     let mut read = BytesMut::new();
-    // What is no RTSP may be RTSP in HTTP: a node knows.
+    // Data that does not parse as RTSP may be RTSP over HTTP, so let a node handle it.
     let mut message = in_time(next(&mut client, &mut read)).await;
     let path = match &message {
         Ok(Some((Message::Request(request), _))) => path(request).to_owned(),
         Ok(None) => return Ok(()),
         _ => String::new(),
     };
-    let Some((target, mut node)) = reach(publishing, &path, address).await else {
-        tracing::warn!(client = %address, path, "no ingestion node can be reached");
+    let Some((target,mut node)) = reach(publishing, &path, address).await else {
+        tracing::warn!(client = %address, path, "no ingestion node is reachable");
         let request = if let Ok(Some((_, bytes))) = &message { bytes } else { &read };
         return client.write_all(&unavailable(request)).await;
     };
@@ -61,7 +63,8 @@ pub(crate) async fn serve(
             Ok(None) => return Ok(()),
             Ok(Some((_, bytes))) => return splice(client, node, &[&bytes, &read]).await,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                // RTSP in HTTP has two connections. Counted, the first could fill the node that the second has to come to.
+                // RTSP over HTTP uses two connections that must reach the same node. They are not counted, because the
+                // first could push the node over its load limit and divert the second.
                 node._counted = Counted::default();
                 return splice(client, node, &[&read]).await;
             }
@@ -98,9 +101,9 @@ pub(crate) async fn serve(
             accepted.note(&request, &answer);
             if *request.method() == Method::Record {
                 let (Some(announce), None) = (accepted.announce, accepted.cannot_be_held) else {
-                    let why = accepted.cannot_be_held.unwrap_or("it announced nothing");
+                    let why = accepted.cannot_be_held.unwrap_or("the camera sent no ANNOUNCE");
                     publishing.sums().passed_on += 1;
-                    tracing::info!(client = %address, path, why, "a camera cannot be held: it is cut off when its node goes");
+                    tracing::info!(client = %address, path, why, "cannot hold this camera, so it will be disconnected when its node drains or fails");
                     return splice(client, node, &[&read]).await;
                 };
                 let handshake = Handshake {
@@ -118,7 +121,7 @@ pub(crate) async fn serve(
         message = loop {
             tokio::select! {
                 message = in_time(next(&mut client, &mut read)) => break message,
-                // A node leaves those whom it refuses.
+                // Watch the node as well, because it closes the connection of a client that it rejects.
                 message = next(&mut node.socket, &mut node.read) => match message? {
                     Some((_, bytes)) => client.write_all(&bytes).await?,
                     None => return Ok(()),
@@ -131,7 +134,7 @@ pub(crate) async fn serve(
 impl Accepted {
     fn note(&mut self, request: &Request<Vec<u8>>, answer: &Response<Vec<u8>>) {
         if !handshake::can_be_repeated(request) {
-            self.cannot_be_held = Some("its login is by Digest");
+            self.cannot_be_held = Some("the camera uses Digest authentication");
         }
         match request.method() {
             Method::Announce => (self.announce, self.setups) = (Some(request.clone()), Vec::new()),
@@ -144,7 +147,7 @@ impl Accepted {
                         request.insert_header(headers::TRANSPORT, agreed);
                         self.setups.push((request, rtp));
                     }
-                    _ => self.cannot_be_held = Some("its packets do not come over this connection"),
+                    _ => self.cannot_be_held = Some("the camera does not use interleaved TCP transport"),
                 }
             }
             _ => {}
@@ -156,12 +159,12 @@ async fn in_time<T>(waits: impl Future<Output = io::Result<T>>) -> io::Result<T>
     timeout(SILENT_FOR, waits).await?
 }
 
-/// The first node that can be reached.
-async fn reach(publishing: &Publishing, path: &str, client: SocketAddr) -> Option<(Node, Connection)> {
+/// Connects to the most preferred node that is reachable.
+async fn reach(publishing: &Publishing, path: &str, client: SocketAddr) -> Option<(Node,Connection)> {
     for node in publishing.ranked(path) {
         match publishing.connect(&node, client).await {
-            Ok(connection) => return Some((node, connection)),
-            Err(error) => tracing::info!(node = %node.id, %error, "cannot be reached: the next one is tried"),
+            Ok(connection) => return Some((node,connection)),
+            Err(error) => tracing::info!(node = %node.id, %error, "cannot connect to node, trying the next one"),
         }
     }
     None

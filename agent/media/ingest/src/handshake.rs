@@ -1,4 +1,5 @@
-//! How a camera began to publish, so that it can be done again at another node, with its own login.
+//! Stores the RTSP requests with which a camera started publishing, and replays them to another node. The replay uses
+//! the camera's own credentials.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,10 +17,10 @@ use tokio::time::{Instant, timeout};
 use crate::Publishing;
 use crate::plan::{OpenError, PathState};
 
-/// MediaMTX answers a wrong login after 2 s.
+/// MediaMTX delays its response to wrong credentials by 2 s, so this must be longer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
-/// The requests that a node accepted.
+/// The camera's requests that the first node accepted.
 #[derive(Debug, Clone)]
 pub(crate) struct Handshake {
     pub client: SocketAddr,
@@ -27,29 +28,29 @@ pub(crate) struct Handshake {
     pub user: String,
     pub authenticated: Instant,
     pub announce: Request<Vec<u8>>,
-    /// With the channels that were agreed upon, and that of the RTP packets apart.
+    /// The SETUP requests, rewritten to ask for the negotiated channels, each with its RTP channel.
     pub setups: Vec<(Request<Vec<u8>>, u8)>,
     pub record: Request<Vec<u8>>,
 }
 
-/// A connection to a node, and what was read of it and belongs to nobody yet.
+/// A connection to a node, with the bytes that have been received but not yet parsed.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub node: NodeId,
     pub socket: Socket,
     pub read: BytesMut,
-    /// As the node named it.
+    /// The RTSP session ID that the node assigned.
     pub session: Option<String>,
     pub _counted: Counted,
 }
 
 impl Handshake {
-    /// What the camera records to.
+    /// Returns the URL to which the camera publishes.
     pub(crate) fn url(&self) -> &str {
         self.record.request_uri().or(self.announce.request_uri()).map_or("*", |url| url.as_str())
     }
 
-    /// Publishes at another node. Not bounded in time.
+    /// Replays the handshake to `node`. The caller must apply a timeout.
     pub(crate) async fn repeat(&self, publishing: &Publishing, node: &Node) -> Result<Connection, OpenError> {
         let away = |error: io::Error| OpenError::Unreachable(error.to_string());
         let mut connection = publishing.connect(node, self.client).await.map_err(away)?;
@@ -73,7 +74,8 @@ impl Handshake {
         Ok(connection)
     }
 
-    /// What is at a node that has closed the camera's connection. Who may publish may not be told who else does.
+    /// Uses DESCRIBE to find out why a node closed the camera's connection. The camera may lack permission to read, so
+    /// any response other than 404 counts as another publisher.
     pub(crate) async fn path_state(&self, publishing: &Publishing, node: &Node) -> PathState {
         let mut describe = self.announce.clone().replace_body(Vec::new());
         describe.set_method(Method::Describe);
@@ -105,7 +107,8 @@ impl Connection {
     }
 }
 
-/// The next message of a connection, and its bytes; `None` at its end. May be dropped and called again without loss.
+/// Reads the next RTSP message and returns it with its raw bytes, or `None` at end of file. This function is cancel
+/// safe.
 pub(crate) async fn next(
     from: &mut (impl tokio::io::AsyncRead + Unpin),
     read: &mut BytesMut,
@@ -121,7 +124,8 @@ pub(crate) async fn next(
     }
 }
 
-/// Whether the login goes for other nodes, too: an answer to one node's challenge does not (RFC 7616).
+/// Whether the request's credentials are also valid on other nodes. A Digest response is tied to one node's challenge
+/// (RFC 7616).
 pub(crate) fn can_be_repeated(request: &Request<Vec<u8>>) -> bool {
     let login = request.text(&headers::AUTHORIZATION).unwrap_or_default();
     login.is_empty() || login.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case("basic "))

@@ -1,4 +1,5 @@
-//! One camera that publishes: its packets go into the ring, and from there to its node, or to two of them.
+//! The task that serves one held camera. It reads the camera's packets into the ring buffer and forwards them to the
+//! camera's node, or to two nodes during a move.
 
 mod succession;
 
@@ -27,28 +28,30 @@ use crate::publishing::{Claim, Publishing};
 use crate::ring::{MOST_BYTES, Ring, StartPoint};
 use crate::video::{PacketKind, Video};
 
-/// At the plan, and so at what has become of the nodes.
+/// How often the plan is re-evaluated against the current node list.
 const LOOKED_EVERY: Duration = Duration::from_millis(100);
 
-/// What a node had read when it failed, and may not have recorded or passed on.
+/// How long a node may take to record and forward a packet that it has read. After a failure, this much extra data is
+/// resent.
 const PASSED_ON_WITHIN: Duration = Duration::from_secs(1);
 
-/// MediaMTX begins a recording anew, two seconds later, where packets are 5 s ahead of the clock since its beginning (v1.20.1,
-/// `ntpDriftTolerance`). What is sent at once has to stay below.
+/// The maximum backlog sent to a new node. If packets run 5 s ahead of the clock, MediaMTX restarts its recording after
+/// a 2 s gap (`ntpDriftTolerance`, v1.20.1).
 const SENT_AT_ONCE: Duration = Duration::from_millis(4500);
 
-/// A camera that says nothing for so long has gone without a word. MediaMTX waits as long, as `mtxfleet render mediamtx` sets it up.
+/// A camera that sends nothing for this long is disconnected. This matches the MediaMTX timeout that `mtxfleet render
+/// mediamtx` sets.
 const SILENT_FOR: Duration = Duration::from_secs(25);
 
-/// When the camera has gone, its node is given the last packets for so long.
+/// How long the node has to read the remaining packets after the camera disconnects.
 const LAST_PACKETS: Duration = Duration::from_secs(5);
 
-/// Free space for one read.
+/// The minimum free buffer space for one read.
 const READ_SIZE: usize = 8 * 1024;
-/// Packets lie behind one another in pieces of memory of this size.
+/// The read buffer grows in blocks of this size, which consecutive packets share.
 const PIECE: usize = 64 * 1024;
 
-/// A camera that takes no reports gets none.
+/// The limit for unsent responses and RTCP reports. Further ones are dropped if the camera does not read them.
 const MOST_ANSWERS: usize = 16 * 1024;
 
 pub(crate) struct Held {
@@ -64,31 +67,31 @@ pub(crate) struct Held {
     plan: Plan,
     legs: Vec<Leg>,
     tasks: JoinSet<Event>,
-    /// When its task was woken last.
+    /// The time at which the task last woke up.
     now: Mono,
-    /// When the packets came that the last node may not have passed on.
+    /// After the node has failed, the arrival time of the oldest packet that it may not have processed.
     wanted: Option<Mono>,
-    /// When the camera went.
+    /// The time at which the camera disconnected.
     gone: Option<Mono>,
 }
 
 enum Event {
-    /// Something has come from the camera.
+    /// Data arrived from the camera.
     Read,
-    /// The camera's connection is over.
+    /// The camera's connection closed.
     Ended,
-    /// Of the leg at this index.
+    /// An event from the leg at this index.
     Leg(usize, LegEvent),
     Opened(LegId, NodeId, Result<Connection, OpenError>),
-    /// The owner's connection is over, and this was found at its node.
+    /// The owner's connection closed, and probing the node found the path in this state.
     Closed(LegId, PathState),
-    /// The successor, for the time that this says.
+    /// A handover connection to the successor is ready. The number counts the earlier failed attempts.
     Called(Call, u32),
     Look,
 }
 
 impl Held {
-    /// `read` is what has come of the camera's packets.
+    /// `read` contains the bytes that were received from the camera after its RECORD request.
     pub(crate) fn new(
         publishing: &Arc<Publishing>,
         camera: Socket,
@@ -97,7 +100,7 @@ impl Held {
         connection: Connection,
     ) -> Self {
         let (now, path) = (publishing.now(), path(&handshake.announce));
-        tracing::info!(path, client = %handshake.client, node = %connection.node, "a camera publishes");
+        tracing::info!(path, client = %handshake.client, node = %connection.node, "camera started publishing");
         let (mut ring, video) = (Ring::new(MOST_BYTES), Video::new(handshake.announce.body(), &handshake.setups));
         ring.bridge.h264 = video.as_ref().and_then(Video::h264);
         Self {
@@ -129,7 +132,7 @@ impl Held {
             stream: self.claim.path.clone(),
             authenticated: self.handshake.authenticated,
         });
-        // All cameras at the same moments, so that the process is woken once for them.
+// All cameras tick at the same instants, so the process wakes up only once for all of them.
         let mut looks = interval_at(self.publishing.began, LOOKED_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         self.take();
@@ -141,7 +144,7 @@ impl Held {
                 event = poll_fn(|cx| poll_legs(cx, legs, ring, *now)) => event,
                 Some(Ok(event)) = tasks.join_next() => event,
                 _ = looks.tick() => Event::Look,
-                () = &mut superseded => break "another one publishes".to_owned(),
+                () = &mut superseded => break "replaced by another publisher on the same path".to_owned(),
             };
             self.now = self.publishing.now();
             match event {
@@ -159,7 +162,7 @@ impl Held {
                 Event::Called(call, tries) => match self.give(call).await {
                     Ok(()) => return,
                     Err(error) => {
-                        tracing::info!(path = self.claim.path, %error, "a camera stays with this process for now");
+                        tracing::info!(path = self.claim.path, %error, "camera handover failed, will retry");
                         self.call_successor(tries + 1);
                     }
                 },
@@ -171,24 +174,24 @@ impl Held {
             }
             let is_all_read = self.owner().is_some_and(|leg| leg.is_done(&self.ring));
             match self.gone {
-                None if self.now.since(heard) >= SILENT_FOR => break "it is silent".to_owned(),
-                Some(since) if is_all_read || self.now.since(since) >= LAST_PACKETS => break "it has left".to_owned(),
+                None if self.now.since(heard) >= SILENT_FOR => break "timed out waiting for data".to_owned(),
+                Some(since) if is_all_read || self.now.since(since) >= LAST_PACKETS => break "the camera disconnected".to_owned(),
                 _ => {}
             }
         };
-        tracing::info!(path = self.claim.path, client = %self.handshake.client, why, "a camera publishes no more");
-        // The answer to its last word.
+        tracing::info!(path = self.claim.path, client = %self.handshake.client, why, "camera stopped publishing");
+        // Send the response to the camera's last request, usually TEARDOWN.
         _ = timeout(LOOKED_EVERY, self.camera.write_all(&self.answers)).await;
     }
 
-    /// Takes what has come from the camera.
+    /// Processes the data received from the camera.
     fn take(&mut self) {
         let mut is_over = false;
         loop {
             self.keep_packets(self.now);
             let length = match self.read.first() {
                 None | Some(b'$') => break,
-                // Stray bytes are passed over, as MediaMTX does.
+                // Skip stray bytes, as MediaMTX does.
                 Some(byte) if !byte.is_ascii_uppercase() => 1,
                 Some(_) => match parse(&self.read) {
                     Ok(None) => break,
@@ -213,14 +216,14 @@ impl Held {
         }
     }
 
-    /// The camera has left: its nodes are asked at once whether they have read everything.
+    /// Marks the camera as disconnected, and immediately probes whether its nodes have read everything.
     fn finish(&mut self) {
         self.gone = Some(self.now);
         self.legs.iter_mut().for_each(Leg::ask_at_once);
         self.send();
     }
 
-    /// Whole packets with which what was read begins, and which came then.
+    /// Moves the complete packets at the start of the read buffer into the ring, with the arrival time `arrived`.
     fn keep_packets(&mut self, came: Mono) {
         let mut length = 0;
         while let [b'$', channel, high, low, rest @ ..] = &self.read[length..]
@@ -247,7 +250,8 @@ impl Held {
         }
     }
 
-    /// What a camera asks while it records: it keeps its session alive, or pauses, which its node takes for silence.
+    /// Responds to a request that the camera sends while recording, such as a keep-alive or PAUSE. Such requests are
+    /// not forwarded, so the node sees a pause only as missing packets.
     fn answer(&mut self, request: &Request<Vec<u8>>) {
         let status = match request.method() {
             Method::Announce | Method::Describe | Method::Setup | Method::Play => StatusCode::MethodNotValidInThisState,
@@ -261,9 +265,9 @@ impl Held {
             answer.insert_header(headers::SESSION, session.clone());
         }
         let mut bytes = Vec::new();
-        // Writing to memory does not fail.
+        // Writing to a `Vec` cannot fail.
         _ = answer.write(&mut bytes);
-        // Who asks on and reads nothing gets no more.
+        // Drop the response if the camera keeps sending requests without reading.
         if self.answers.len() + bytes.len() <= MOST_ANSWERS {
             self.answers.extend_from_slice(&bytes);
         }
@@ -289,12 +293,12 @@ impl Held {
                 self.answers.extend_from_slice(&data);
             }
             LegEvent::Data(_) => {}
-            // It is asked for the rest at once.
+            // The camera is gone, so send the remaining data and probe again immediately.
             LegEvent::HasRead if self.gone.is_some() => self.send(),
             LegEvent::HasRead => {}
             LegEvent::Closed(why) => {
                 let leg = self.legs.remove(index);
-                tracing::info!(path = self.claim.path, node = %leg.connection.node, why, "a node has a camera no more");
+                tracing::info!(path = self.claim.path, node = %leg.connection.node, why, "connection to the camera's node closed");
                 if !is_owner {
                     return self.plan.closed(leg.id, PathState::Free, self.now);
                 }
@@ -313,7 +317,7 @@ impl Held {
         }
     }
 
-    /// When the first packet came that a node may not have passed on.
+    /// Returns the arrival time of the oldest packet that the leg's node may not have processed.
     fn may_lack(&self, leg: &Leg) -> Mono {
         let unread = self.ring.came(leg.has_read()).unwrap_or(self.now);
         Mono(unread.0.saturating_sub(PASSED_ON_WITHIN))
@@ -324,7 +328,7 @@ impl Held {
         let connection = match opened {
             Ok(connection) => connection,
             Err(why) => {
-                tracing::warn!(path = self.claim.path, %node, %why, "a node does not take a camera");
+                tracing::warn!(path = self.claim.path, %node, %why, "cannot publish camera to node");
                 return self.plan.failed(id, &why, now);
             }
         };
@@ -335,13 +339,13 @@ impl Held {
         let oldest = Mono(now.0.saturating_sub(SENT_AT_ONCE));
         let begin = self.ring.start(failed.unwrap_or(now), oldest);
         let ago = self.ring.came(begin.at).map(|came| now.since(came));
-        tracing::info!(path = self.claim.path, %node, is_rescue = failed.is_some(), ?ago, "a camera is published at another node");
+        tracing::info!(path = self.claim.path, %node, is_rescue = failed.is_some(), ?ago, "camera is now published to another node");
         self.legs.push(Leg::new(id, self.handshake.url(), connection, &self.ring, begin, now));
         self.plan.opened(id, now);
         self.send();
     }
 
-    /// Why the camera has to go, if it has to.
+    /// Executes the plan's commands. Returns the reason if the camera must be disconnected.
     fn follow_plan(&mut self) -> Option<EndReason> {
         let now = self.now;
         let nodes = Arc::clone(&self.publishing.settings.nodes.borrow());
@@ -361,7 +365,7 @@ impl Held {
         let (publishing, handshake) = (Arc::clone(&self.publishing), Arc::clone(&self.handshake));
         self.tasks.spawn(async move {
             let opened = timeout(OPENS_WITHIN, handshake.repeat(&publishing, &node)).await;
-            let opened = opened.unwrap_or_else(|_| Err(OpenError::Unreachable("it does not answer".to_owned())));
+            let opened = opened.unwrap_or_else(|_| Err(OpenError::Unreachable("timed out".to_owned())));
             Event::Opened(id, node.id, opened)
         });
     }
@@ -371,7 +375,7 @@ impl Held {
     }
 }
 
-/// Writes what the camera is owed, and reads from it unless it has gone.
+/// Writes pending responses to the camera, and reads from it unless `read` is `None`.
 fn poll_camera(
     cx: &mut Context<'_>,
     camera: &mut Socket,

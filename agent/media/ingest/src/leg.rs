@@ -1,5 +1,6 @@
-//! One node that is given a camera's packets. How far it has read them it says itself: questions stand between the packets, and are
-//! answered in order. The kernel would take megabytes for a server that is frozen.
+//! Sends a held camera's packets to one node. To learn how far the node has read, the leg inserts `GET_PARAMETER`
+//! probes between the packets, which the node answers in order. Successful writes prove nothing, because the kernel
+//! buffers megabytes even for a frozen server.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -18,24 +19,24 @@ use crate::handshake::Connection;
 use crate::plan::LegId;
 use crate::ring::{Ring, StartPoint};
 
-/// How often a node that reads is asked.
+/// How often the node is probed while packets are flowing.
 const ASKED_EVERY: Duration = Duration::from_millis(250);
-/// The same while the camera pauses: the node would take it for gone.
+/// How often the node is probed while the camera is paused. These probes keep the session alive.
 const ASKED_IN_PAUSES: Duration = Duration::from_secs(4);
 
-/// A node that has not read what was sent for so long is frozen, or too slow.
+/// A node that takes longer than this to read the data sent to it is frozen or too slow.
 const READS_WITHIN: Duration = Duration::from_millis(1500);
-/// The same while it is given what was kept for it: many seconds of packets at once.
+/// Replaces `READ_TIMEOUT` while a new node catches up on several seconds of buffered packets.
 const READS_ALL_WITHIN: Duration = Duration::from_secs(10);
 
-/// What a node says to its camera.
+/// An event on the connection to the node.
 #[derive(Debug)]
 pub(crate) enum LegEvent {
-    /// Receiver reports, as interleaved packets.
+    /// An interleaved packet for the camera, normally an RTCP receiver report.
     Data(Bytes),
-    /// It has read what it was sent before it was asked.
+    /// The node answered a probe, so it has read everything sent before the probe.
     HasRead,
-    /// The connection is over.
+    /// The connection closed for the given reason.
     Closed(String),
 }
 
@@ -44,25 +45,26 @@ pub(crate) struct Leg {
     pub id: LegId,
     pub connection: Connection,
     question: Bytes,
-    /// To be written before anything else: a question, or the rest of packets that are kept no more.
+    /// Bytes to write before any more data from the ring: a probe, an injected keyframe, or the rest of a partially
+    /// written chunk.
     first: Bytes,
-    /// Where it goes on in the ring.
+    /// The ring offset of the next byte to send.
     next: u64,
-    /// Up to where it was asked, and when.
+    /// The ring offset and time of the outstanding probe.
     asked: Option<(u64, Mono)>,
-    /// When it was asked last, and up to where it has read.
+    /// The time of the most recent probe.
     asked_at: Mono,
     has_read: u64,
-    /// Since when it takes no more.
+    /// The time since which writes have been blocked.
     full_since: Option<Mono>,
-    /// What there was when it came, which it is given at once, ends here.
+    /// The end of the ring when the leg was opened. The node is catching up until it has acknowledged this offset.
     new_until: u64,
-    /// Bytes that it did not get, since it was too slow.
+    /// Bytes that were skipped because the node was too slow.
     pub skipped_bytes: u64,
 }
 
 impl Leg {
-    /// `url` is what the camera records to.
+    /// `url` is the URL to which the camera publishes.
     pub(crate) fn new(id: LegId, url: &str, connection: Connection, ring: &Ring, start: StartPoint, now: Mono) -> Self {
         let session = connection.session.as_ref().map(|session| format!("Session: {session}\r\n")).unwrap_or_default();
         let question = format!("GET_PARAMETER {url} RTSP/1.0\r\nCSeq: 1\r\n{session}\r\n");
@@ -81,27 +83,27 @@ impl Leg {
         }
     }
 
-    /// The first packet that it may not have read.
+    /// Returns the ring offset of the first packet that the node may not have read.
     pub(crate) const fn has_read(&self) -> u64 {
         self.has_read
     }
 
-    /// It has read all that there is.
+    /// Whether the node has read everything in the ring.
     pub(crate) fn is_done(&self, ring: &Ring) -> bool {
         self.has_read >= ring.end()
     }
 
-    /// From the process before this one.
+    /// Marks the whole ring as sent and read. Used after a handover, because the previous process has already sent it.
     pub(crate) const fn has_all_of(&mut self, ring: &Ring) {
         (self.next, self.has_read) = (ring.end(), ring.end());
     }
 
-    /// It was given all that there is, and owes no answer.
+    /// Whether everything has been sent and no probe is outstanding.
     pub(crate) fn is_idle(&self, ring: &Ring) -> bool {
         self.first.is_empty() && self.next == ring.end() && self.asked.is_none()
     }
 
-    /// It is asked as soon as it has everything.
+    /// Makes the next probe due immediately.
     pub(crate) fn ask_at_once(&mut self) {
         self.asked_at = Mono::default();
     }
@@ -110,18 +112,19 @@ impl Leg {
         self.waited_for(now) >= if self.has_read < self.new_until { READS_ALL_WITHIN } else { READS_WITHIN }
     }
 
-    /// It may be frozen, though it does not count as stuck yet: the fleet can know that sooner.
+    /// Whether the node is slow to respond but not yet stuck. The fleet may detect a frozen node before this leg times
+    /// out.
     pub(crate) fn is_late(&self, now: Mono) -> bool {
         self.waited_for(now) >= ASKED_EVERY
     }
 
-    /// Since it owes an answer, or takes nothing.
+    /// Returns how long a probe has been unanswered or writes have been blocked.
     fn waited_for(&self, now: Mono) -> Duration {
         let since = [self.asked.map(|(_, since)| since), self.full_since].into_iter().flatten().min();
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
-    /// Writes what it takes at once. The rest is for [`Self::poll`].
+    /// Writes as much as possible without blocking. [`Self::poll`] writes the rest.
     pub(crate) fn send(&mut self, ring: &Ring, now: Mono) -> io::Result<()> {
         self.write(&mut Context::from_waker(Waker::noop()), ring, now)
     }
@@ -129,7 +132,7 @@ impl Leg {
     fn write(&mut self, cx: &mut Context<'_>, ring: &Ring, now: Mono) -> io::Result<()> {
         loop {
             if self.first.is_empty() && self.next < ring.begin() {
-                // It goes on at a keyframe, as a reader that is too slow does.
+                // The node has fallen behind the ring, so skip ahead to a keyframe.
                 let StartPoint { at, first } = ring.start(now, Mono::default());
                 self.skipped_bytes += at - self.next;
                 (self.next, self.first) = (at, first);
@@ -138,7 +141,7 @@ impl Leg {
                 (self.asked, self.asked_at) = (Some((self.next, now)), now);
                 self.first = self.question.clone();
             }
-            // Behind the first, a keyframe or a question may have to come.
+            // Write only one chunk if a keyframe or a probe may have to follow it.
             let most = if self.next < ring.begin() || self.wants_to_ask(now) { 1 } else { usize::MAX };
             let first = (!self.first.is_empty()).then(|| IoSlice::new(&self.first));
             let pieces = first.into_iter().chain(ring.pieces(self.next)).take(most);
@@ -166,7 +169,7 @@ impl Leg {
         self.asked.is_none() && now.since(self.asked_at) >= every
     }
 
-    /// Waits until the node says something, or takes more.
+    /// Continues blocked writes, and returns the next event from the node.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, ring: &Ring, now: Mono) -> Poll<LegEvent> {
         if self.full_since.is_some()
             && let Err(error) = self.write(cx, ring, now)
@@ -207,7 +210,7 @@ impl Leg {
     }
 }
 
-/// 0 where there are no pieces, and all that was written before is on its way.
+/// Writes `pieces`. If there are none, flushes the socket and returns 0.
 fn write_or_flush<'a>(
     cx: &mut Context<'_>,
     socket: Pin<&mut Socket>,
@@ -215,7 +218,7 @@ fn write_or_flush<'a>(
 ) -> Poll<io::Result<usize>> {
     match (pieces.next(), pieces.next()) {
         (None, _) => socket.poll_flush(cx).map_ok(|()| 0),
-        // A frame, as a rule: it needs no list.
+        // The common case is a single frame, which needs no allocation.
         (Some(only), None) => socket.poll_write(cx, &only),
         (Some(one), Some(two)) => socket.poll_write_vectored(cx, &Vec::from_iter([one, two].into_iter().chain(pieces))),
     }
@@ -232,7 +235,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_is_always_behind_gets_each_packet_once_and_is_asked_between_two() {
         let at = |ms| Mono(Duration::from_millis(ms));
-        // No write ends where a packet does.
+        // With this buffer size, no write ends on a packet boundary.
         let (socket, mut node) = tokio::io::duplex(37);
         let connection = Connection {
             node: NodeId::new("ingest-1").expect("valid"),
@@ -247,11 +250,11 @@ mod tests {
         packets.iter().for_each(|packet| ring.push(at(0), packet.clone().into()));
         let (wanted, mut read) =
             ([packets[..3].concat(), leg.question.to_vec(), packets[3..].concat()].concat(), Vec::with_capacity(2048));
-        // It is due when the third packet is under way.
+        // The probe becomes due while the third packet is partially written.
         for now in (0..wanted.len().div_ceil(37)).map(|turn| at(40 * turn as u64)) {
             leg.send(&ring, now).expect("open");
             let reading = tokio::time::timeout(READS_WITHIN, node.read_buf(&mut read));
-            reading.await.expect("more was sent").expect("open");
+            reading.await.expect("more data should have been sent").expect("open");
         }
         assert_eq!(read, wanted);
     }

@@ -1,20 +1,22 @@
-//! Holds the connections of cameras that publish, and publishes them to ingestion nodes, which come, drain and die meanwhile.
+//! The camera side of the balancer. It terminates the connections of publishing cameras and republishes their streams
+//! to ingestion nodes, so that a camera stays connected when its node drains or fails.
 //!
 //! ```text
 //!   camera ==RTSP==> Publishing::serve --> Ring (last 10 s) ==> leg: its node
 //!                                                           ==> leg: the next node, while the first one drains
 //! ```
-//! A camera's first requests are passed on, one by one, to the node that is to have it, with its own login and, if wanted, its own
-//! address: so that node decides, and its answers are the camera's. Once it records, the camera is *held*: packets are kept for some
-//! seconds, and go on unchanged. Another node gets the same requests, and the packets from a keyframe on.
+//! A camera's first requests are forwarded to the chosen node with the camera's own credentials, and optionally its own
+//! address, so the node decides whether to accept it. After a successful RECORD, the camera is *held*: its packets are
+//! forwarded unchanged and also buffered for a few seconds. To move the camera, the balancer replays the same requests
+//! to another node and sends the packets from a keyframe onwards.
 //!
-//! Whatever cannot be held stays a plain connection to one node: readers, and cameras whose login is good for one node only (Digest), or
-//! whose packets take other ways than this connection.
+//! Connections that cannot be held are forwarded to a single node. These are readers, cameras that use Digest
+//! authentication (valid for only one node), and cameras that do not send their packets over the RTSP connection.
 //!
-//! The module tree in reading order: `publishing` is the outside, `greeting` a connection until it is known what it is, `held` a camera
-//! that publishes, by `plan`, which decides; `leg` is one node's side of it, `handshake` how that begins, `ring` what is kept, from a
-//! keyframe on (`video`) or with a copy of the last one (`bridge`); `choice` ranks nodes. `held/succession` hands a camera to the
-//! process that has taken over.
+//! - `publishing` is the public interface, and `setup` handles a connection until RECORD.
+//! - `held` runs one held camera, and `plan` decides when to open and close its legs.
+//! - `leg` is the connection to one node, which `handshake` opens and `choice` picks.
+//! - `ring` buffers packets, `video` finds keyframes, and `keyframe_injector` repeats the last keyframe.
 
 mod publishing;
 

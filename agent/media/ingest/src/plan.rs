@@ -1,15 +1,17 @@
-//! To which nodes a camera is published, and when one is closed. No I/O, no clock.
+//! Decides which nodes a held camera is published to, and when each leg is closed. This is a pure state machine,
+//! without I/O or a clock.
 //!
 //! ```text
-//!              a node's RECORD                       a newer leg records, and
-//!   Opening ------------------> Records (newest: owner) -------------------------> gone
-//!      |                           |                   its node closes it, or is open, or reads nothing
-//!      | refused, silent           | broken, or reads nothing: another one is opened
+//!               RECORD accepted                      a newer leg is recording, and
+//!   Opening ------------------> Recording (newest: owner) ----------------------> closed
+//!      |                           |                 the node closes this leg, is in service, or is stuck
+//!      | rejected or timed out     | failed or stuck
 //!      v                           v
-//!   the next node               the next node
+//!   try the next node           open a leg to the next node
 //! ```
-//! A node that drains keeps its leg until it closes it: it knows when its readers are led over. A node that closes the newest leg
-//! for another camera ends this one, as it would if that had come to the node itself.
+//! A draining node closes its own leg, because only that node knows when its readers have moved. If a node closes the
+//! newest leg because another publisher took the path, the camera is disconnected, as it would be with a direct
+//! connection.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,16 +19,18 @@ use std::time::Duration;
 use mtxfleet_rtsp::node::Node;
 use mtxfleet_wire::{Mono, NodeId};
 
-/// A node that does not take a camera for so long is passed over: what it asks for the login may be slow.
+/// How long a node has to accept a camera before the next node is tried. Its authentication server may be slow.
 pub const OPENS_WITHIN: Duration = Duration::from_secs(5);
-/// After it refused a camera, or could not be reached.
+/// How long a node is avoided after it rejected the camera or stopped reading.
 const AVOIDED_FOR: Duration = Duration::from_secs(10);
 const UNREACHABLE_FOR: Duration = Duration::from_secs(1);
-/// A node that closes a connection as the first step of its drain is known to drain by then.
+/// How long the news of a drain may take to arrive. A node can close a connection for a drain before the balancer knows
+/// of the drain.
 const HEARD_BY_ALL: Duration = Duration::from_secs(1);
-/// An older leg at a node that stays in service ends after so long: everybody knows the newer one, and has begun to read there.
+/// A superseded leg on a node that stays in service is closed after this time. By then, all readers have switched to
+/// the new owner.
 const OLDER_FOR: Duration = Duration::from_secs(10);
-/// At one that drains, and does not close it.
+/// A superseded leg on a draining node is closed after this time if the node has not closed it.
 const DRAINS_FOR: Duration = Duration::from_secs(300);
 
 pub type LegId = u64;
@@ -41,29 +45,29 @@ pub enum Order {
 /// Why a camera is disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EndReason {
-    #[error("its node has disconnected it")]
+    #[error("disconnected by its node")]
     Disconnected,
-    #[error("no node takes it any more")]
+    #[error("rejected by every node")]
     Refused,
 }
 
-/// Why a node does not have a camera.
+/// Why a leg could not be opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    #[error("it answers {0}")]
+    #[error("the node responded with status {0}")]
     Refused(u16),
-    #[error("it cannot be reached: {0}")]
+    #[error("the node is unreachable: {0}")]
     Unreachable(String),
 }
 
-/// What is found at a node that closed a camera's connection.
+/// The state of the camera's path on a node that has closed the camera's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathState {
-    /// Nobody answers.
+    /// The node does not respond.
     Gone,
-    /// Nobody publishes there: it was started anew, or gave the camera up.
+    /// The path has no publisher, because MediaMTX restarted or dropped the camera.
     Free,
-    /// Another one publishes there, or that is not told.
+    /// Another publisher has the path, or the node does not reveal its state.
     Taken,
 }
 
@@ -71,7 +75,7 @@ pub enum PathState {
 struct PlannedLeg {
     id: LegId,
     node: NodeId,
-    /// Since when it is opened, or records.
+    /// The time at which the leg started opening or, once `is_recording` is set, started recording.
     since: Mono,
     records: bool,
 }
@@ -88,20 +92,21 @@ struct Failure {
 pub struct Plan {
     legs: Vec<PlannedLeg>,
     next: LegId,
-    /// Kept until the camera is well somewhere, so that nodes are asked in turn.
+    /// Recent failures by node. Entries are kept until the camera has a healthy leg, so that retries rotate through the
+    /// nodes.
     failed: BTreeMap<NodeId, Failure>,
-    /// A node that closed the only leg on purpose, as it seems.
+    /// The node that appears to have closed the owner leg deliberately, and when.
     closed_by: Option<(NodeId, Mono)>,
 }
 
 impl Plan {
-    /// The node that took the camera when it came.
+    /// Creates a plan with one recording leg, on the node that first accepted the camera.
     pub fn new(node: NodeId, now: Mono) -> Self {
         let first = PlannedLeg { id: 0, node, since: now, records: true };
         Self { legs: vec![first], next: 1, ..Self::default() }
     }
 
-    /// The newest leg that records.
+    /// Returns the newest leg that is recording.
     pub fn owner(&self) -> Option<LegId> {
         Some(self.newest()?.id)
     }
@@ -110,7 +115,7 @@ impl Plan {
         self.legs.iter().filter(|leg| leg.records).max_by_key(|leg| (leg.since, leg.id))
     }
 
-    /// It is at one node, and on its way to no other.
+    /// Whether the camera has exactly one leg, and that leg is recording.
     pub fn is_settled(&self) -> bool {
         matches!(&self.legs[..], [leg] if leg.records)
     }
@@ -133,7 +138,7 @@ impl Plan {
         self.failed.insert(node, Failure { at, avoided_until: at + time, is_refusal });
     }
 
-    /// A leg's connection is over.
+    /// Records that a leg's connection has closed.
     pub fn closed(&mut self, id: LegId, found: PathState, now: Mono) {
         let is_owner = self.owner() == Some(id);
         let Some(leg) = self.remove(id) else { return };
@@ -149,8 +154,8 @@ impl Plan {
         Some(self.legs.remove(at))
     }
 
-    /// What is to be done now. `ranked` gives the nodes that take new cameras, the best first; `is_stuck` tells of a leg whose node
-    /// reads nothing.
+    /// Returns the commands to execute now. `ranked` returns the nodes that accept new cameras, in order of preference.
+    /// `is_stuck` reports whether a leg's node has stopped reading.
     pub fn step(
         &mut self,
         now: Mono,

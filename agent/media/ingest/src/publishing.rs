@@ -1,4 +1,4 @@
-//! The outside: settings, connections, and what is held.
+//! The public interface of this crate. `Publishing` accepts camera connections and tracks which camera holds each path.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,9 +19,9 @@ use crate::{choice, greeting, held};
 
 #[derive(Debug, Clone)]
 pub struct PublishSettings {
-    /// Of either role.
+    /// All nodes of the fleet, of both roles.
     pub nodes: watch::Receiver<Arc<Vec<Node>>>,
-    /// Nodes are told the client's address by the PROXY protocol, version 2.
+    /// Whether to send client addresses to nodes with the PROXY protocol, version 2.
     pub send_proxy: bool,
     pub successor: Successor,
     pub logins: Logins,
@@ -29,32 +29,32 @@ pub struct PublishSettings {
     pub sessions: Sessions,
 }
 
-/// What is held now, and sums since the start.
+/// The currently held cameras, and counters since the process started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Their paths.
+    /// The paths of the held cameras.
     pub cameras: Vec<String>,
-    /// Cameras that changed nodes.
+    /// Moves of a camera to another node.
     pub moved: u64,
-    /// Those among them whose node had failed.
+    /// Moves that were caused by a node failure.
     pub rescued: u64,
-    /// Cameras that could not be held, and were passed on to one node.
+    /// Cameras that could not be held and were forwarded to a single node.
     pub passed_on: u64,
-    /// Cameras beyond the connections that the balancer allows.
+    /// Cameras that were rejected because of the connection limit.
     pub refused: u64,
-    /// Bytes that no node got in time.
+    /// Bytes that were dropped because no node accepted them in time.
     pub lost_bytes: u64,
 }
 
-/// All connections to the ingestion ports of one balancer.
+/// The shared state of all connections to a balancer's ingestion ports.
 #[derive(Debug)]
 pub struct Publishing {
     pub(crate) settings: PublishSettings,
     pub(crate) began: Instant,
     load: Load<NodeId>,
-    /// By path. A camera whose entry is replaced is superseded.
+    /// The held cameras by path. Replacing an entry cancels the task of the previous camera.
     cameras: Mutex<BTreeMap<String, DropGuard>>,
-    /// Without the cameras.
+    /// The counters. The `cameras` field is always empty here.
     sums: Mutex<Status>,
 }
 
@@ -64,23 +64,23 @@ impl Publishing {
         Arc::new(Self { settings, began: Instant::now(), load, cameras, sums })
     }
 
-    /// Serves a connection until it ends, or the successor has it.
+    /// Serves a connection until it closes or is handed to the successor process.
     ///
     /// # Errors
-    /// When it breaks.
+/// Fails on an I/O error or a timeout.
     pub async fn serve(self: &Arc<Self>, socket: Socket, client: SocketAddr, slot: &Slot) -> io::Result<()> {
         greeting::serve(self, socket, client, slot).await
     }
 
-    /// The same for a camera that the process before this one has held.
+    /// Takes over a held camera from the previous process and serves it.
     ///
     /// # Errors
-    /// When it stays there, or its connection breaks.
+    /// Fails if the handover does not complete or the connection breaks.
     pub async fn take_over(self: &Arc<Self>, call: Call) -> io::Result<()> {
         held::take_over(self, call).await
     }
 
-    /// A camera was sent away before it came here.
+    /// Counts a camera that was rejected because of the connection limit.
     pub fn count_refused(&self) {
         self.sums().refused += 1;
     }
@@ -94,12 +94,13 @@ impl Publishing {
         lock(&self.sums)
     }
 
-    /// Begins late enough for what the process before this one has kept.
+    /// Returns the monotonic time, offset so that packets inherited from the previous process can have earlier
+    /// timestamps.
     pub(crate) fn now(&self) -> Mono {
         Mono(self.began.elapsed() + 2 * KEPT_FOR)
     }
 
-    /// Nodes that take new cameras, the best for this path first.
+    /// Returns the nodes that accept new cameras, in order of preference for `path`.
     pub(crate) fn ranked(&self, path: &str) -> Vec<Node> {
         choice::ranked(&self.settings.nodes.borrow(), path, |node| self.load.of(node))
     }
@@ -117,10 +118,11 @@ impl Publishing {
         lock(&self.cameras).contains_key(path)
     }
 
-    /// A camera is held from now on. One that was held for the same path before is superseded: the later one wins.
+    /// Registers a camera as the publisher of `path`. Any camera that held the path before is superseded.
     pub(crate) fn claim(self: &Arc<Self>, path: &str) -> Claim {
         let superseded = CancellationToken::new();
-        // Dropped under the lock, which the older one's end takes, too.
+        // Drop the old guard while holding the lock, because dropping the old `Claim` checks its token under the same
+        // lock.
         drop(lock(&self.cameras).insert(path.to_owned(), superseded.clone().drop_guard()));
         Claim { publishing: Arc::clone(self), path: path.to_owned(), superseded }
     }
@@ -131,7 +133,7 @@ impl Publishing {
 pub(crate) struct Claim {
     publishing: Arc<Publishing>,
     pub path: String,
-    /// Another camera publishes for this one.
+    /// Cancelled when another camera takes over the path.
     pub superseded: CancellationToken,
 }
 
@@ -145,7 +147,7 @@ impl Drop for Claim {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing in there can be left half done.
+    // Poisoning is harmless, because no update can leave the data inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -1,4 +1,5 @@
-//! The last seconds of one camera, as the bytes that came: interleaved packets (RFC 2326, section 10.12), whole ones. No I/O.
+//! A ring buffer with the last few seconds of a camera's stream, stored as whole interleaved packets (RFC 2326, section
+//! 10.12). It lets a new node start at an earlier point in the stream. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -12,10 +13,10 @@ use crate::bridge::Bridge;
 /// How long packets are kept.
 pub const KEPT_FOR: Duration = Duration::from_secs(10);
 
-/// Of one camera, whatever it sends.
+/// The buffer size limit per camera, regardless of bit rate.
 pub const MOST_BYTES: usize = 16 * 1024 * 1024;
 
-/// Pieces that are written with one call.
+/// The maximum number of chunks per vectored write.
 const PIECES: usize = 64;
 
 #[derive(Debug)]
@@ -26,13 +27,13 @@ struct Chunk {
 }
 
 impl Chunk {
-    /// Its bytes from this place on.
+    /// Returns the chunk's bytes from stream offset `offset` onwards.
     fn behind(&self, place: u64) -> &[u8] {
         &self.bytes[place.saturating_sub(self.at) as usize..]
     }
 }
 
-/// A picture begins there, which is shown after all that came before it: so a node may begin with it.
+/// The start of a frame that is displayed after all earlier frames, which makes it a valid starting point for a node.
 #[derive(Debug, Clone, Copy)]
 struct Frame {
     at: u64,
@@ -40,21 +41,21 @@ struct Frame {
     is_keyframe: bool,
 }
 
-/// Where another node is to begin.
+/// The point in the stream at which a new node starts.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct StartPoint {
     pub at: u64,
-    /// What it is given before: a keyframe, where there is none at that place.
+    /// An injected keyframe to send first. Empty if the stream has a keyframe at `at`.
     pub first: Bytes,
 }
 
-/// Places are bytes since the camera's first packet.
+/// The packet buffer. Positions are byte offsets from the camera's first packet.
 #[derive(Debug, Default)]
 pub struct Ring {
     chunks: VecDeque<Chunk>,
     frames: VecDeque<Frame>,
     pub bridge: Bridge,
-    /// Where the keyframe began that is not over yet.
+    /// The offset of the keyframe that is still being received.
     keyframe_begun: Option<u64>,
     end: u64,
     most_bytes: usize,
@@ -65,17 +66,17 @@ impl Ring {
         Self { most_bytes, ..Self::default() }
     }
 
-    /// Behind the last packet.
+    /// Returns the offset just past the newest packet.
     pub const fn end(&self) -> u64 {
         self.end
     }
 
-    /// Of the oldest packet that is kept.
+    /// Returns the offset of the oldest buffered packet.
     pub fn begin(&self) -> u64 {
         self.chunks.front().map_or(self.end, |chunk| chunk.at)
     }
 
-    /// Whole packets, one or more.
+    /// Appends one or more whole packets, and evicts old ones.
     pub fn push(&mut self, now: Mono, bytes: Bytes) {
         let at = self.end;
         self.end += bytes.len() as u64;
@@ -92,7 +93,8 @@ impl Ring {
         }
     }
 
-    /// A picture begins with the next packet. `is_late`: it is shown before one that has come.
+    /// Marks the next packet as the start of a frame. `is_late` means that the frame is displayed before one already
+    /// received (a B-frame).
     pub fn begin_frame(&mut self, now: Mono, is_late: bool) {
         if let Some(keyframe) = self.keyframe_begun.take() {
             let chunks = self.chunks.range(self.around(keyframe)..);
@@ -103,15 +105,16 @@ impl Ring {
         }
     }
 
-    /// The last picture is found to be a keyframe.
+    /// Marks the current frame as a keyframe.
     pub fn mark_keyframe(&mut self) {
         if let Some(last) = self.frames.back_mut() {
             (last.is_keyframe, self.keyframe_begun) = (true, Some(last.at));
         }
     }
 
-    /// Where to begin so that all that came since `wanted` is there: with the last keyframe before it, unless that came before `oldest`;
-    /// then with the picture that came last before it, and a copy of the last keyframe.
+    /// Returns a starting point that covers everything that arrived since `wanted`. This is the last keyframe before
+    /// `wanted`, unless that keyframe arrived before `oldest`. In that case it is the last frame before `wanted`,
+    /// preceded by a copy of the latest keyframe.
     pub fn start(&self, wanted: Mono, oldest: Mono) -> StartPoint {
         let before = |frame: &&Frame| frame.came <= wanted && frame.came >= oldest;
         if let Some(keyframe) = self.frames.iter().filter(before).rfind(|frame| frame.is_keyframe) {
@@ -129,35 +132,37 @@ impl Ring {
         StartPoint { at: since.map_or(self.end, |chunk| chunk.at), first: Bytes::new() }
     }
 
-    /// When the packet behind this place came: what was read up to there is older.
+    /// Returns the arrival time of the packet at offset `at`.
     pub fn came(&self, at: u64) -> Option<Mono> {
         self.chunks.get(self.around(at)).map(|chunk| chunk.came)
     }
 
-    /// All that is kept, as it came.
+    /// Returns all buffered chunks with their arrival times.
     pub fn chunks(&self) -> impl Iterator<Item = (Mono, &[u8])> {
         self.chunks.iter().map(|chunk| (chunk.came, &chunk.bytes[..]))
     }
 
-    /// What lies behind this place, in pieces.
+    /// Returns the data from offset `from` onwards, as slices for a vectored write.
     pub fn pieces(&self, from: u64) -> impl Iterator<Item = IoSlice<'_>> {
         self.chunks.range(self.around(from)..).take(PIECES).map(move |chunk| IoSlice::new(chunk.behind(from)))
     }
 
-    /// What is left of the piece around this place, if some of it was written: it has to be written to its end, kept or not.
+    /// Returns the unwritten remainder of a partially written chunk. The caller must finish writing it even if the ring
+    /// evicts the chunk.
     pub fn rest(&self, from: u64) -> Bytes {
         let rest = |chunk: &Chunk| chunk.bytes.slice(from.saturating_sub(chunk.at) as usize..);
         self.chunks.get(self.around(from)).filter(|chunk| chunk.at < from).map(rest).unwrap_or_default()
     }
 
-    /// All from this place on.
+    /// Copies all data from offset `from` onwards.
     fn copy(&self, from: u64) -> Vec<u8> {
         self.chunks.range(self.around(from)..).map(|chunk| chunk.behind(from)).collect::<Vec<_>>().concat()
     }
 
     fn around(&self, place: u64) -> usize {
         match self.chunks.back() {
-            // A node that keeps up is there, and older ones have long left the processor's cache.
+            // Fast path for a node that keeps up. It avoids touching older chunks, which are no longer in the CPU
+            // cache.
             Some(last) if last.at <= place => self.chunks.len() - usize::from(place < self.end),
             _ => self.chunks.partition_point(|chunk| chunk.at + (chunk.bytes.len() as u64) <= place),
         }
@@ -172,7 +177,8 @@ mod tests {
         Mono(Duration::from_millis(ms))
     }
 
-    /// A picture of one packet of 100 bytes each 100 ms, every tenth a keyframe, and the seventh after it late.
+    /// Builds a ring with one 100-byte frame every 100 ms. Every tenth frame is a keyframe, and the seventh frame after
+    /// each keyframe is a B-frame.
     fn ring(pictures: u64, most_bytes: usize) -> Ring {
         let mut ring = Ring::new(most_bytes);
         for number in 0..pictures {
@@ -189,7 +195,7 @@ mod tests {
     fn the_last_ten_seconds_are_kept_and_no_more_than_fits() {
         assert_eq!(ring(300, usize::MAX).begin(), 100 * (299 - 100));
         assert_eq!(ring(300, 1000).begin(), 100 * 290);
-        assert_eq!(ring(1, 10).begin(), 0, "the last one is always there");
+        assert_eq!(ring(1, 10).begin(), 0, "the newest chunk is never evicted");
     }
 
     #[test]
@@ -201,10 +207,10 @@ mod tests {
         };
         assert_eq!(start(9_900, 0), (90, None));
         assert_eq!(start(8_950, 0), (80, None));
-        assert_eq!(start(5_550, 5_100), (55, Some(90)), "the one before is too old: the last one stands for it");
-        assert_eq!(start(5_750, 5_100), (56, Some(90)), "nothing begins with a late one");
-        assert_eq!(start(5_550, 6_250), (63, Some(90)), "what is wanted is too old");
-        assert_eq!(start(20_000, 15_000), (100, None), "nothing came lately");
+        assert_eq!(start(5_550, 5_100), (55, Some(90)), "the preceding keyframe is too old, so the latest is injected");
+        assert_eq!(start(5_750, 5_100), (56, Some(90)), "a B-frame is never a start point");
+        assert_eq!(start(5_550, 6_250), (63, Some(90)), "the requested time is too old");
+        assert_eq!(start(20_000, 15_000), (100, None), "nothing arrived recently");
     }
 
     #[test]

@@ -1,14 +1,16 @@
-//! Which packets begin a picture, and which pictures are keyframes. No I/O.
+//! Finds frame boundaries and keyframes in a camera's H.264 or H.265 RTP packets. The ring buffer uses them as starting
+//! points. This module does no I/O.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rtsp_types::Request;
 use sdp_types::{Media, Session};
 
-/// In ticks of the clock that video has (RFC 6184, section 8.2.1). No picture is shown so much sooner than one that was sent before it.
+/// One second in ticks of the video clock (RFC 6184, section 8.2.1). Frames are assumed to be reordered by less than
+/// this.
 pub const SECOND: u32 = 90_000;
 
-/// Of a track whose packets can be told apart.
+/// The codecs whose keyframes can be detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Codec {
     H264,
@@ -18,30 +20,32 @@ enum Codec {
 /// The first video track of a camera.
 #[derive(Debug)]
 pub struct Video {
-    /// The interleaved channel of its RTP packets.
+    /// The interleaved channel of the track's RTP packets.
     channel: u8,
     codec: Codec,
-    /// Its `fmtp`.
+    /// The track's `fmtp` attribute from the SDP.
     format: String,
-    /// Time of the picture that comes now, and whether it is known to be a keyframe.
+    /// The RTP timestamp of the current frame, and whether the frame is known to be a keyframe.
     picture: Option<(u32, bool)>,
-    /// Time of the one that is shown last so far.
+    /// The latest presentation timestamp seen so far.
     newest: Option<u32>,
 }
 
-/// What a packet is.
+/// The role of a packet within the video stream.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct PacketKind {
-    /// The first one of a picture.
+    /// The packet is the first of a frame.
     pub begins: bool,
-    /// And that is shown before one that has come already.
+    /// The packet starts a frame that is displayed before one already received (a B-frame).
     pub is_late: bool,
-    /// The first one that shows its picture to be a keyframe: others may have come before.
+    /// The packet is the first to identify its frame as a keyframe. It is not necessarily the first packet of the
+    /// frame.
     pub is_keyframe: bool,
 }
 
 impl Video {
-    /// From the SDP of ANNOUNCE, and each SETUP with the channel that was given to it. `None` where there is no H.264 or H.265.
+    /// Finds the video track from the ANNOUNCE body and the SETUP requests with their channels. Returns `None` if there
+    /// is no H.264 or H.265 track.
     pub fn new(sdp: &[u8], setups: &[(Request<Vec<u8>>, u8)]) -> Option<Self> {
         let session = Session::parse(sdp).ok()?;
         let attribute = |media: &Media, name: &str| {
@@ -71,7 +75,7 @@ impl Video {
         setups.iter().enumerate().find_map(track)
     }
 
-    /// The parameter sets in its description (RFC 6184, section 8.1); `None` where it is no H.264.
+    /// Returns the parameter sets from the SDP (RFC 6184, section 8.1), or `None` if the track is not H.264.
     pub fn h264(&self) -> Option<Vec<Vec<u8>>> {
         let sets = self.format.split([';', ' ']).find_map(|pair| pair.strip_prefix("sprop-parameter-sets="));
         let decoded = sets.unwrap_or_default().split(',').filter_map(|set| STANDARD.decode(set).ok());
@@ -98,7 +102,7 @@ impl Video {
     }
 }
 
-/// Timestamp and payload (RFC 3550, section 5.1).
+/// Returns the timestamp and payload of an RTP packet (RFC 3550, section 5.1).
 pub fn payload(packet: &[u8]) -> Option<(u32, &[u8])> {
     let [first, _, _, _, a, b, c, d, _, _, _, _, rest @ ..] = packet else { return None };
     let rest = rest.get(4 * usize::from(first & 0x0f)..)?;
@@ -110,7 +114,7 @@ pub fn payload(packet: &[u8]) -> Option<(u32, &[u8])> {
     Some((u32::from_be_bytes([*a, *b, *c, *d]), rest))
 }
 
-/// Of a packet that holds several: each has a length of two bytes before it.
+/// Returns the NAL units of an aggregation packet, in which each unit has a two-byte length prefix.
 pub fn units(mut several: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let [high, low, rest @ ..] = several else { return None };
@@ -120,7 +124,7 @@ pub fn units(mut several: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// RFC 6184, section 5.2; RFC 7798, section 4.4.
+/// Whether an RTP payload contains the start of a keyframe slice (RFC 6184, section 5.2, and RFC 7798, section 4.4).
 fn begins_keyframe(codec: Codec, payload: &[u8]) -> bool {
     let is_idr = |first: u8| match codec {
         Codec::H264 => first & 0x1f == 5,
@@ -154,7 +158,7 @@ mod tests {
             let url = Url::parse(&format!("rtsp://127.0.0.1/cam1/{control}")).unwrap();
             (Request::builder(rtsp_types::Method::Setup, Version::V1_0).request_uri(url).build(Vec::new()), channel)
         };
-        // In another order than they were announced.
+        // Set the tracks up in a different order than the SDP lists them.
         Video::new(SDP.as_bytes(), &[("streamid=0", 4), (control, 2)].map(setup)).unwrap()
     }
 

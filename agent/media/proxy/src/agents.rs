@@ -1,4 +1,4 @@
-//! Asks the agents, one after the other, for the fleet.
+//! Polls the agents for the fleet's membership, one agent per poll in round-robin order. The results update `Fleet`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -12,31 +12,32 @@ use tokio::time::timeout;
 
 use crate::fleet::Fleet;
 
-/// An agent that does not answer holds the others up for so long, and so does DNS.
+/// The timeout for agent requests and DNS lookups. An unresponsive agent delays the next poll by this much.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Of so many questions one goes to an agent that did not answer its last.
+/// One in this many polls goes to an agent that failed its previous poll.
 const TRY_SILENT: u32 = 20;
 
 #[derive(Debug)]
 pub struct Agents {
     client: reqwest::Client,
-    /// Those that were named: asked as long as they are there, since all others may have new addresses.
+    /// The agent URLs from the command line. They always stay in the rotation, because every discovered address may
+    /// become stale.
     named: Vec<String>,
-    /// For those alone: the others are only said to be agents.
+    /// The API token. It is sent only to seed agents, because discovered addresses are not trusted.
     token: Option<String>,
-    /// Who was asked last.
+    /// The URL of the most recently polled agent.
     last: String,
     asked: u32,
-    /// Those that did not answer when they were asked last: an agent may listen on loopback only.
+    /// Agents that failed their most recent poll. This can be permanent, because an agent may listen only on loopback.
     silent: BTreeSet<String>,
-    /// Nodes that say a name instead of an address.
+    /// Resolved addresses of nodes that advertise a host name.
     addresses: HashMap<String, SocketAddr>,
 }
 
 pub fn client() -> reqwest::ClientBuilder {
     let client = reqwest::Client::builder().no_proxy().pool_idle_timeout(mtxfleet_wire::KEPT_FOR);
-    // The time to connect is shared out among a name's addresses: the first may be of a machine that is gone.
+    // The connect timeout is divided among a host name's addresses, so one dead address does not use it all.
     client.connect_timeout(TIMEOUT / 2).timeout(TIMEOUT)
 }
 
@@ -55,7 +56,8 @@ impl Agents {
         })
     }
 
-    /// Asks the next one: each in its turn, since one may be cut off from the others and not know it.
+    /// Polls the next agent. Agents are polled in rotation because any one of them may be partitioned from the fleet
+    /// without knowing.
     pub async fn ask(&mut self, known: &Fleet) -> Result<FleetView, reqwest::Error> {
         self.last = self.next(known);
         let view = self.fleet().await;
@@ -67,20 +69,20 @@ impl Agents {
         view
     }
 
-    /// Who was asked last, and whether it was named.
+    /// Returns the URL of the most recently polled agent, and whether it is a seed agent.
     pub fn last(&self) -> (&str, bool) {
         (&self.last, self.named.contains(&self.last))
     }
 
     fn next(&mut self, known: &Fleet) -> String {
         self.asked = self.asked.wrapping_add(1);
-        // Each once: those that are known from before may be of another fleet.
+        // Poll each seed once first, because nodes saved by an earlier run may belong to a different fleet.
         if let Some(url) = self.named.get(self.asked.wrapping_sub(1) as usize) {
             return url.clone();
         }
         let mut all: BTreeSet<&String> = known.agents().chain(&self.named).collect();
         if all.iter().all(|url| self.silent.contains(*url)) {
-            // Nobody is left to say that one who was away is back.
+            // No agent is responding, so none can report that an unreachable agent has recovered. Try them all.
             all.extend(known.nodes.values().map(|node| &node.agent));
         }
         let (silent, answering): (Vec<&String>, Vec<&String>) = all.iter().partition(|url| self.silent.contains(**url));
@@ -92,7 +94,7 @@ impl Agents {
         next.map(|url| (*url).clone()).unwrap_or_default()
     }
 
-    /// What viewers of these nodes play over HLS, as whoever was asked last knows it.
+    /// Returns the streams that `nodes` are serving over HLS, according to the most recently polled agent.
     pub async fn played_at(&self, nodes: &BTreeSet<&NodeId>) -> Result<BTreeSet<StreamName>, reqwest::Error> {
         let streams: Vec<StreamView> = self.get("/v1/streams").await?;
         let played = streams.into_iter().filter(|view| view.stream.hls && nodes.contains(&view.node));
@@ -110,7 +112,8 @@ impl Agents {
 
     async fn fleet(&mut self) -> Result<FleetView, reqwest::Error> {
         let mut view: FleetView = self.get("/v1/fleet").await?;
-        // HAProxy is given addresses: it would look a name up at its start only. What has none stays as it is.
+        // Resolve host names here, because HAProxy resolves them only at startup. A name that does not resolve is left
+        // unchanged.
         let has_name = |facts: &&mut NodeFacts| facts.rtsp.parse::<SocketAddr>().is_err();
         let facts = view.members.iter_mut().filter_map(|member| member.facts.as_mut());
         let named: Vec<&mut NodeFacts> = facts.filter(has_name).collect();
@@ -125,7 +128,7 @@ impl Agents {
     }
 }
 
-/// What these names lead to, as far as that is known in time.
+/// Resolves host names concurrently. Names that fail or time out are omitted.
 async fn look_up_all<F: Future<Output = Option<SocketAddr>> + Send + 'static>(
     names: impl Iterator<Item = String>,
     look_up: impl Fn(String) -> F,
@@ -177,7 +180,7 @@ mod tests {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(gone).unwrap();
         let _listens = socket.listen(0).unwrap();
-        // It answers nobody any more once nobody else can wait there.
+        // Fill the accept backlog, so that further connection attempts get no response.
         let mut waiting = Vec::new();
         while let Ok(connected) = timeout(TIMEOUT / 5, TcpStream::connect(gone)).await {
             waiting.push(connected.unwrap());
@@ -187,10 +190,10 @@ mod tests {
         let addresses = [gone, lives.local_addr().unwrap()];
         agents.client = client().resolve_to_addrs("agents.example", &addresses).build().unwrap();
         agents.last = format!("http://agents.example:{port}");
-        // A busy machine may need more than one question.
+        // On a busy machine, the first poll may time out.
         let asks = async { while agents.fleet().await.is_err() {} };
         tokio::select! {
-            () = asks => panic!("nobody answers there"),
+            () = asks => panic!("the listener never responds, so no poll can succeed"),
             heard = timeout(30 * TIMEOUT, lives.accept()) => drop(heard.unwrap().unwrap()),
         }
     }
@@ -198,7 +201,7 @@ mod tests {
     #[tokio::test]
     async fn slow_names_do_not_wait_for_each_other() {
         let (names, address) = (["a", "b", "c"].map(str::to_owned), SocketAddr::from(([10, 0, 0, 7], 8554)));
-        // None is known before all were asked for.
+        // No lookup completes until all of them have started.
         let all = Arc::new(Barrier::new(names.len()));
         let look_up = |_| {
             let all = Arc::clone(&all);
@@ -236,10 +239,10 @@ mod tests {
         assert_eq!([next(&[]), next(&[]), next(&[]), next(&[])], ["http://a", "http://b", "http://c", "http://a"]);
         let asked: Vec<String> = (0..TRY_SILENT).map(|_| next(&["http://b", "http://c"])).collect();
         assert_eq!(asked.iter().filter(|url| *url == "http://a").count() as u32, TRY_SILENT - 1);
-        assert_ne!(next(&["http://a", "http://b", "http://c"]), "", "somebody is asked");
+        assert_ne!(next(&["http://a", "http://b", "http://c"]), "", "an agent should be polled even if none responds");
     }
 
-    /// Who is asked in so many turns of the silent, where these are.
+    /// Returns the agents polled during `turns` retry cycles, given which agents are unresponsive.
     fn asked(named: &[&str], known: &Fleet, silent: &[&str], turns: u32) -> BTreeSet<String> {
         _ = rustls::crypto::ring::default_provider().install_default();
         let mut agents = Agents::new(&Vec::from_iter(named.iter().map(ToString::to_string)), None).unwrap();

@@ -1,4 +1,5 @@
-//! One address for all agents, which change while a stream is open.
+//! A local TCP proxy that forwards each connection to one of the fleet's agents. Shared streams use it as a stable
+//! agent address, because the set of agents can change while a stream is open.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use tokio::sync::watch;
 use crate::nodes::Nodes;
 use crate::server::ACCEPT_AGAIN;
 
-/// Each connection is led to the next agent in turn.
+/// Forwards each accepted connection to the next agent in round-robin order.
 pub(super) async fn serve(listener: TcpListener, nodes: Arc<Nodes>) {
     for turn in 0.. {
         match listener.accept().await {
@@ -20,8 +21,9 @@ pub(super) async fn serve(listener: TcpListener, nodes: Arc<Nodes>) {
     }
 }
 
-/// A frozen machine takes connections and keeps them, and a stream waits for its recording no longer than two such questions take. So
-/// who does not answer is tried last, and its connections are ended.
+/// Forwards one connection. Unresponsive agents are tried last, and the connection is closed if its agent stops
+/// responding. A frozen machine still accepts connections and keeps them open, and a stream waits only about two
+/// request timeouts for its recording.
 async fn lead(mut client: TcpStream, mut known: watch::Receiver<Arc<Vec<Node>>>, turn: usize) {
     let mut nodes: Vec<Node> = known.borrow().iter().filter(|node| node.is_alive).cloned().collect();
     let first = turn.checked_rem(nodes.len()).unwrap_or_default();
@@ -83,10 +85,10 @@ mod tests {
             nodes.tell(&fleet, &HashMap::new(), |node| *node != ids[0]);
             assert!(to_first.read_u8().await.is_err());
             assert_eq!((connect().await.0, connect().await.0), (1, 1));
-            assert!(to_second.try_read(&mut [0]).is_err(), "it is open, and has nothing to read");
+            assert!(to_second.try_read(&mut [0]).is_err(), "the connection should be open with nothing to read");
             nodes.tell(&fleet, &HashMap::new(), |_| false);
-            assert_eq!(connect().await.0, 0, "where none answers, any is tried");
+            assert_eq!(connect().await.0, 0, "any agent should be tried if none responds");
         };
-        tokio::time::timeout(Duration::from_secs(10), all).await.expect("in time");
+        tokio::time::timeout(Duration::from_secs(10), all).await.expect("test timed out");
     }
 }

@@ -1,4 +1,5 @@
-//! The nodes, as agents told of them.
+//! The balancer's view of the fleet's nodes, merged from the responses of the agents that it polls. The view is saved
+//! to disk so that it survives a restart.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,29 +13,31 @@ use serde::{Deserialize, Serialize};
 /// The file in the balancer's directory that keeps the fleet across restarts.
 pub const SAVED_FILE: &str = "known.json";
 
-/// Where agents answer HAProxy unless their configuration says otherwise; those of older releases do not tell.
+/// The default agent-check port. It is assumed for agents of older releases, which do not advertise their port.
 const AGENT_CHECK: u16 = 8790;
 
-/// Answers in a row, each of another agent, in which a node's agent is silent: then it is away. One agent alone may be cut off.
+/// A node's agent counts as down after this many consecutive polls report it as not alive. One report is not enough,
+/// because the polled agent may itself be partitioned.
 const AWAY_AFTER: u32 = 10;
 
-/// Answers in a row that do not know a node whose server is down, too: then it is gone. An agent that is cut off forgets the others
-/// after a while, too.
+/// A node whose MediaMTX is down is removed after this many consecutive polls do not list it. One poll is not enough,
+/// because a partitioned agent eventually forgets all other nodes.
 const GONE_AFTER: u32 = 60;
 
-/// Answers in a row in which agents that were named speak of another fleet: then that one is followed. A name may lead to both for a
-/// while.
+/// The balancer switches to a different fleet after seed agents report that fleet this many times in a row. A DNS name
+/// may resolve to both fleets for a while.
 const MOVED_AFTER: u32 = 10;
 
-/// An answer is the truth for so long.
+/// How long a poll result counts as current.
 const FRESH_FOR: Duration = Duration::from_secs(2);
 
-/// HAProxy takes every character of a node's id in a server's name but one, and one that no id has.
+/// Converts a node ID to an HAProxy server name. HAProxy does not allow `~`, so it is replaced by `:`, which node IDs
+/// never contain.
 pub fn server_name(node: &NodeId) -> String {
     node.as_str().replace('~', ":")
 }
 
-/// The node of a server's name.
+/// Converts an HAProxy server name back to a node ID.
 pub fn node_of(server: &str) -> Option<NodeId> {
     NodeId::new(server.replace(':', "~")).ok()
 }
@@ -43,29 +46,31 @@ pub fn node_of(server: &str) -> Option<NodeId> {
 pub struct Member {
     pub role: Role,
     pub rtsp: SocketAddr,
-    /// Whether its RTSP server speaks TLS only; `None` until its agent has looked.
+    /// Whether the node's RTSP server requires TLS. `None` until its agent has polled MediaMTX.
     #[serde(default)]
     pub tls: Option<bool>,
-    /// What it offers the fleet, known since then, too.
+    /// The TLS endpoints that the node advertises. Like `tls`, the MediaMTX endpoints are unknown until its agent has
+    /// polled MediaMTX.
     #[serde(default)]
     pub offers: NodeTls,
     pub agent_check: SocketAddr,
-    /// `http://host:port` of its agent.
+    /// The base URL of the node's agent, as `http://host:port`.
     pub agent: String,
     pub state: NodeState,
-    /// Its server was heard not to answer its agent. Of a node that is only known from before nobody has heard that.
+    /// Whether the agent has reported that MediaMTX is not responding. Always false for a node that was only loaded
+    /// from disk.
     #[serde(skip)]
     pub is_down: bool,
-    /// Answers since one in which its agent was alive.
+    /// The number of polls since the node's agent was last reported alive.
     #[serde(skip)]
     silent: u32,
-    /// Answers since one that knew it.
+    /// The number of polls since the node was last listed.
     #[serde(skip)]
     missing: u32,
 }
 
 impl Member {
-    /// `None` while it has not said all of this, or where a name has no address.
+    /// Returns `None` if the member has not published its facts and load yet, or if its RTSP host name is unresolved.
     fn of(member: &MemberView) -> Option<Self> {
         let (facts, load) = (member.facts.as_ref()?, member.load.as_ref()?);
         let rtsp: SocketAddr = facts.rtsp.parse().ok()?;
@@ -94,44 +99,45 @@ impl Member {
         self.silent < AWAY_AFTER
     }
 
-    /// Whoever was asked last hears it. That one may be cut off itself: where the node's own agent `answers`, a second one has to miss it.
+    /// Whether the most recent poll reported the node as alive. The polled agent may itself be partitioned, so one miss
+    /// is tolerated if the node's own agent `is_responding`.
     pub const fn is_heard(&self, answers: bool) -> bool {
         self.silent == 0 || answers && self.silent == 1
     }
 
-    /// To its RTSP server.
+    /// Returns the encryption to use for the node's RTSP server.
     pub fn encryption(&self) -> Encryption {
         let own = if self.tls == Some(true) { Encryption::AnyCertificate } else { Encryption::Plain };
         self.offers.rtsps.clone().map_or(own, Encryption::Vouched)
     }
 
-    /// Where its agent's API is.
+    /// Returns the socket address of the agent's HTTP API.
     pub fn http(&self) -> Option<SocketAddr> {
         let address = self.agent.strip_prefix("http://")?;
-        // A name is the node's.
+        // A host name in the URL is assumed to refer to the same machine as the RTSP address.
         let by_name = || Some(SocketAddr::new(self.rtsp.ip(), address.rsplit_once(':')?.1.parse().ok()?));
         address.parse().ok().or_else(by_name)
     }
 }
 
-/// What is known stays known while nobody answers, and over a restart.
+/// The known nodes. They are kept while no agent responds, and across restarts.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Fleet {
-    /// Its name; empty before anybody answered, and where a release before wrote this.
+    /// The fleet's name. Empty until an agent responds, and in files written by older releases.
     #[serde(default)]
     cluster: String,
-    /// How many more answers of another fleet there are to be before that one is followed.
+    /// How many more responses from a different fleet are ignored before the balancer switches to that fleet.
     #[serde(skip)]
     stays: u32,
     pub nodes: BTreeMap<NodeId, Member>,
-    /// When an agent answered last.
+    /// The time of the last successful poll.
     #[serde(skip)]
     heard: Option<Mono>,
 }
 
 impl Fleet {
-    /// Reads the fleet that the balancer last saved in `dir`, or returns an empty one. `named` is the number of agents given on the
-    /// command line.
+    /// Reads the fleet that the balancer last saved in `dir`, or returns an empty one. `seed_count` is the number of
+    /// agents given on the command line.
     pub fn saved(dir: &Path, named: usize) -> Self {
         #[derive(Default, Deserialize)]
         struct Saved {
@@ -141,7 +147,7 @@ impl Fleet {
         serde_json::from_str::<Saved>(&text).unwrap_or_default().fleet.after_start(named)
     }
 
-    /// One node of each role.
+    /// Returns an example fleet with one node of each role.
     pub fn example() -> Self {
         let node = |role: Role| {
             let address = SocketAddr::from(([192, 0, 2, 1], 8554));
@@ -163,13 +169,15 @@ impl Fleet {
         Self { nodes: [Role::Ingestion, Role::Distribution].into_iter().filter_map(node).collect(), ..Self::default() }
     }
 
-    /// Only if all agents that were named are of another fleet, it is that one from now on.
+    /// Prepares a loaded fleet for the first polls. The balancer switches to a different fleet only if all seed agents
+    /// report that fleet.
     #[must_use]
     pub fn after_start(self, named: usize) -> Self {
         Self { stays: u32::try_from(named).unwrap_or(MOVED_AFTER).saturating_sub(1), ..self }
     }
 
-    /// Whether an agent that is of this cluster speaks of the fleet that is followed. Those that were named say which one that is.
+    /// Returns whether to accept a response from `agent`, which belongs to the fleet named `cluster`. Only seed agents
+    /// can make the balancer switch fleets. A discovered agent that belongs to a different fleet is removed.
     pub fn is_led_by(&mut self, (agent, is_named): (&str, bool), cluster: &str) -> bool {
         if !self.cluster.is_empty() && self.cluster != cluster {
             if !is_named {
@@ -180,7 +188,7 @@ impl Fleet {
                 self.stays -= 1;
                 return false;
             }
-            tracing::info!("the fleet {cluster} is followed, and {} no more", self.cluster);
+            tracing::info!("switching to fleet {cluster} (previously {})", self.cluster);
             *self = Self::default();
         }
         cluster.clone_into(&mut self.cluster);
@@ -190,12 +198,13 @@ impl Fleet {
         true
     }
 
-    /// Its name; empty before anybody answered.
+    /// Returns the fleet's name, which is empty until an agent responds.
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    /// Takes one agent's answer. What it says of a node that it does not hear now is no newer than what is known.
+    /// Merges one agent's response. A known node is updated only if the agent currently sees it as alive, because the
+    /// agent's data is otherwise no newer than ours.
     pub fn hear(&mut self, now: Mono, view: &FleetView) {
         self.heard = Some(now);
         for node in self.nodes.values_mut() {
@@ -215,28 +224,28 @@ impl Fleet {
                 (None, None) => {}
             }
         }
-        // A new machine may have the address of a dead one.
+        // A new machine may reuse the address of a dead one.
         let taken: Vec<_> = self.nodes.values().filter(|node| node.has_agent()).map(|node| node.rtsp).collect();
         self.nodes.retain(|_, node| node.has_agent() || !taken.contains(&node.rtsp));
     }
 
-    /// Forgets whom no agent knows any more, and HAProxy does not reach either.
+    /// Removes nodes that no agent lists any longer and that HAProxy cannot reach either.
     pub fn forget(&mut self, is_up: impl Fn(&NodeId) -> bool) {
         self.nodes.retain(|id, node| node.missing < GONE_AFTER || is_up(id));
     }
 
-    /// What it says of its nodes holds now, and not only when somebody answered last.
+    /// Whether an agent responded recently enough for this view to be current.
     pub fn is_fresh(&self, now: Mono) -> bool {
         self.heard.is_some_and(|heard| now.since(heard) < FRESH_FOR)
     }
 
-    /// Distribution nodes that lead their readers away.
+    /// Returns the distribution nodes that are draining.
     pub fn draining(&self) -> impl Iterator<Item = &NodeId> {
         let drains = |node: &Member| node.role == Role::Distribution && node.state == NodeState::Draining;
         self.nodes.iter().filter(move |(_, node)| drains(node)).map(|(id, _)| id)
     }
 
-    /// Whom to ask.
+    /// Returns the URLs of the agents that are believed to be up.
     pub fn agents(&self) -> impl Iterator<Item = &String> {
         self.nodes.values().filter(|node| node.has_agent()).map(|node| &node.agent)
     }

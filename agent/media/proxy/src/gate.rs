@@ -1,5 +1,6 @@
-//! One connection of a viewer. His first requests go to a node as they are, and so do its answers: whoever is refused is refused as
-//! there. When a node has described the stream to him, he may watch it, and gets the one that all viewers share.
+//! Handles one viewer connection. The proxy forwards the viewer's first requests to a node and returns the node's
+//! responses, so authentication works exactly as it does on the node. Once the node accepts a DESCRIBE, the viewer is
+//! attached to the stream that all viewers share.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,24 +25,24 @@ use tokio::time::{Instant, timeout};
 use crate::nodes::Nodes;
 use crate::upstream::{Access, Viewers, Watching};
 
-/// Who says nothing for so long before he watches is disconnected.
+/// A client that is idle for this long during the RTSP handshake is disconnected.
 const SILENT_FOR: Duration = Duration::from_secs(20);
 
-/// A node may wait for a camera's keyframe before it answers.
+/// This is long because a node may wait for a keyframe from the camera before it responds.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 
-/// How far behind a viewer may be who wants the newest pictures, unless he says it.
+/// The maximum lag for a viewer whose URL has a `latest` parameter without a value.
 const LATEST: Duration = Duration::from_secs(2);
 
-/// What a URL says behind its path, by which agents tell workers and members from viewers.
+/// Query parameters that mark a client as a worker or another node rather than a viewer.
 const NO_VIEWERS: [&str; 4] = ["worker", "leg", "pull", "warm"];
 
-/// Since the start.
+/// Connection counts since the process started.
 #[derive(Debug, Default)]
 pub(super) struct Totals {
-    /// Connections of viewers who got the shared stream.
+    /// Viewer connections that were attached to a shared stream.
     pub shared: AtomicU64,
-    /// Connections passed to a node: workers, and what cannot be shared.
+    /// Connections that were forwarded to a node: workers, and viewers of streams that cannot be shared.
     pub passed: AtomicU64,
 }
 
@@ -56,17 +57,17 @@ pub(super) struct Gate {
     pub sessions: Sessions,
 }
 
-/// The client, what he sent that nobody has read, and how he is connected.
+/// A client connection, with the bytes that have been received but not yet processed.
 #[derive(Debug)]
 pub(super) struct Client {
     pub socket: Socket,
     pub read: BytesMut,
-    /// Own end and other end.
+    /// The local and the remote address.
     pub ends: (SocketAddr, SocketAddr),
     pub slot: Slot,
 }
 
-/// A viewer whom a node has let in.
+/// A viewer that a node has authorized.
 #[derive(Debug, Serialize, Deserialize)]
 struct Admitted {
     stream: StreamName,
@@ -78,7 +79,8 @@ struct Admitted {
 }
 
 impl Admitted {
-    /// `None` where it is no viewer, or others could not be served with his login.
+    /// Returns `None` if the client is not a viewer, or uses an authentication scheme other than Basic. Only Basic
+    /// credentials can be reused to read the shared stream.
     fn by(request: &Request<Vec<u8>>, target: &Target, (own, client): (SocketAddr, SocketAddr)) -> Option<Self> {
         let login = match request.header(&headers::AUTHORIZATION) {
             Some(shown) => Some(basic(shown.as_str())?),
@@ -91,7 +93,7 @@ impl Admitted {
     }
 }
 
-/// The node that is asked for him, and what of its answers he has not got.
+/// The node connection that serves a client's handshake, with the response bytes not yet forwarded to the client.
 struct NodeLink {
     node: Node,
     link: Socket,
@@ -99,7 +101,7 @@ struct NodeLink {
     _counted: Option<Counted>,
 }
 
-/// What a request is about.
+/// The path and query string of a request.
 #[derive(Debug)]
 struct Target {
     path: String,
@@ -122,7 +124,8 @@ impl Target {
         pairs.map(|pair| pair.split_once('=').map_or((pair, None), |(name, value)| (name, Some(value))))
     }
 
-    /// By which a node is chosen: the stream, but for a worker that is to read apart from all others. Each of its legs has another URL.
+    /// Returns the hash key for choosing a node. This is normally the stream name. For a worker URL that ends in
+    /// `&apart`, it includes the query string, so each leg hashes independently.
     fn key(&self) -> String {
         if self.query.ends_with("&apart") { format!("{}?{}", self.path, self.query) } else { self.path.clone() }
     }
@@ -139,7 +142,7 @@ impl Target {
 }
 
 impl Gate {
-    /// Serves a viewer, or a worker, until he leaves.
+    /// Serves a viewer or worker until it disconnects.
     pub(super) async fn serve(&self, mut client: Client) -> io::Result<()> {
         let mut asked: Option<NodeLink> = None;
         loop {
@@ -148,7 +151,8 @@ impl Gate {
             let mut node = match asked.take() {
                 Some(node) => node,
                 None => match self.nodes.connect(&target.key(), client.ends.1).await {
-                    // RTSP in HTTP has two connections. Counted, the first could fill the node that the second has to come to.
+// RTSP over HTTP uses two connections that must reach the same node. They are not counted, because
+                    // the first could push the node over its load limit and divert the second.
                     Ok((link, counted, node)) => {
                         NodeLink { node, link, read: BytesMut::new(), _counted: request.as_ref().and(Some(counted)) }
                     }
@@ -191,14 +195,14 @@ impl Gate {
         }
     }
 
-    /// The same for a viewer whom the process before this one has served.
+    /// Takes over a viewer from the previous process and serves it until it disconnects.
     pub(super) async fn take_over(&self, admitted: serde_json::Value, call: Call) -> io::Result<()> {
         let (joined, viewer, watching) =
             self.join(serde_json::from_value(admitted)?, Instant::now()).await.ok_or(io::ErrorKind::NotFound)?;
         watching.expired.run_until_cancelled(self.shared.take_over(joined, viewer, call)).await.unwrap_or(Ok(()))
     }
 
-    /// The shared stream; `None` where it cannot be had.
+/// Joins the shared stream. Returns `None` if the stream cannot be shared.
     async fn join(&self, admitted: Admitted, authenticated: Instant) -> Option<(Joined, Viewer, Watching)> {
         let errand = Errand::Viewer(serde_json::to_value(&admitted).ok()?);
         let Admitted { stream, access, own, latest, ticket_user } = admitted;
@@ -212,7 +216,7 @@ impl Gate {
         let viewer = Viewer { ends: (own, access.client), latest, errand };
         let watching = self.viewers.add(&stream, access).until_revoked(registration);
         let joined = self.shared.join(&stream).await;
-        let joined = joined.inspect_err(|why| tracing::info!(%stream, %why, "a stream cannot be shared")).ok()?;
+        let joined = joined.inspect_err(|why| tracing::info!(%stream, %why, "cannot share the stream between viewers")).ok()?;
         Some((joined, viewer, watching))
     }
 
@@ -223,13 +227,13 @@ impl Gate {
     }
 }
 
-/// Whether one can be let in, or be refused, by its answer.
+/// Whether the request is part of the handshake in which the node authenticates the client.
 fn is_options_or_describe(request: &Request<Vec<u8>>) -> bool {
     matches!(request.method(), Method::Options | Method::Describe)
 }
 
-/// The client's next request, and its length; without the request where this is RTSP that only a node may understand. `None` when he,
-/// or the node that is asked for him, has ended the connection.
+/// Reads the client's next request and returns it with its length in bytes. The request is `None` if the proxy cannot
+/// parse it but a node might. Returns `Ok(None)` if the client or the node closes the connection.
 async fn next_request(
     client: &mut Client,
     mut asked: Option<&mut NodeLink>,
@@ -242,9 +246,9 @@ async fn next_request(
             Ok(Some((Message::Request(request), length))) => return Ok(Some((Some(request), length))),
             Ok(None) => {}
             _ if client.read.windows(9).any(|part| part == b" RTSP/1.0") => return Ok(Some((None, 0))),
-            // In HTTP, or in a WebSocket.
+            // RTSP tunnelled over HTTP or WebSocket.
             _ if client.read.starts_with(b"GET /") || client.read.starts_with(b"POST /") => return Ok(Some((None, 0))),
-            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "that is no RTSP")),
+            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "the client did not send an RTSP request")),
         }
         let node_ends = async {
             match &mut asked {
@@ -259,7 +263,7 @@ async fn next_request(
     }
 }
 
-/// The status of the node's next answer, how many tracks it describes, and its length.
+/// Reads the node's next response. Returns its status, the number of tracks in its SDP, and its length in bytes.
 async fn next_answer(node: &mut NodeLink) -> io::Result<(Option<StatusCode>, usize, usize)> {
     loop {
         match parse(&node.read) {
@@ -267,7 +271,7 @@ async fn next_answer(node: &mut NodeLink) -> io::Result<(Option<StatusCode>, usi
                 return Ok((Some(answer.status()), tracks(&answer), length));
             }
             Ok(None) => {}
-            // Whoever asked may make something of it.
+            // Forward an unparsable response unchanged, because the client may understand it.
             _ => return Ok((None, 0, node.read.len())),
         }
         if node.link.read_buf(&mut node.read).await? == 0 {
@@ -292,7 +296,7 @@ mod tests {
     const DESCRIPTION: &str = "RTSP/1.0 200 OK\r\nContent-Length: 22\r\n\r\nm=video 0 RTP/AVP 96\r\n";
     const OTHER: &str = "RTSP/1.0 461 Unsupported Transport\r\n\r\n";
 
-    /// A node that wants a login before it describes anything.
+    /// A mock node that requires credentials for DESCRIBE.
     async fn answers(mut client: TcpStream) {
         let mut read = Vec::new();
         while client.read_buf(&mut read).await.is_ok_and(|read| read > 0) {
@@ -303,12 +307,12 @@ mod tests {
                     (true, true) => DESCRIPTION,
                     _ => OTHER,
                 };
-                client.write_all(answer.as_bytes()).await.expect("it reads");
+                client.write_all(answer.as_bytes()).await.expect("write the response");
             }
         }
     }
 
-    /// A gate whose streams cannot be shared, and a client of it.
+    /// Returns a gate that cannot share any stream, and a client connected to it.
     async fn connected() -> (Arc<Gate>, DuplexStream) {
         let node = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = node.local_addr().expect("bound");
@@ -343,9 +347,9 @@ mod tests {
     }
 
     async fn ask(client: &mut DuplexStream, request: &str, answer: &str) {
-        client.write_all(format!("{request}\r\n\r\n").as_bytes()).await.expect("it reads");
+        client.write_all(format!("{request}\r\n\r\n").as_bytes()).await.expect("write the request");
         let mut read = vec![0; answer.len()];
-        timeout(SILENT_FOR, client.read_exact(&mut read)).await.expect("an answer").expect("it is open");
+        timeout(SILENT_FOR, client.read_exact(&mut read)).await.expect("an answer").expect("read the response");
         assert_eq!(String::from_utf8_lossy(&read), answer);
     }
 
@@ -353,7 +357,7 @@ mod tests {
     async fn a_node_refuses_and_serves_whoever_cannot_share() {
         let (gate, mut client) = connected().await;
         ask(&mut client, "DESCRIBE rtsp://lb/cam1 RTSP/1.0", REFUSAL).await;
-        assert_eq!(gate.totals.passed.load(Relaxed), 0, "he may try again");
+        assert_eq!(gate.totals.passed.load(Relaxed), 0, "the viewer should be able to retry");
         ask(&mut client, "DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nAuthorization: Basic YW5uOnM=", DESCRIPTION).await;
         ask(&mut client, "SETUP rtsp://lb/cam1/trackID=0 RTSP/1.0", OTHER).await;
         assert_eq!((gate.totals.passed.load(Relaxed), gate.totals.shared.load(Relaxed)), (1, 0));
@@ -413,7 +417,7 @@ mod tests {
 
     #[test]
     fn only_a_basic_login_can_be_shown_again() {
-        let login = basic("basic YW5uOnM6Yw==").expect("it is one");
+        let login = basic("basic YW5uOnM6Yw==").expect("valid Basic credentials");
         assert_eq!((login.0.as_str(), login.1.as_str()), ("ann", "s:c"));
         assert_eq!(basic("Digest username=\"ann\""), None);
     }

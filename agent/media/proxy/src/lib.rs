@@ -1,16 +1,19 @@
-//! RTSP, served by a process of its own, so that a viewer keeps one connection whatever becomes of nodes.
+//! The RTSP proxy of `mtxfleet balancer`. It runs in its own process and keeps each viewer's connection open while
+//! nodes drain or fail.
 //!
 //! ```text
-//!                                        /- asks a node whether he may --> [passes its answer on]
-//!   viewer --> Door --> Gate: DESCRIBE --
-//!                                        \- he may --> one stream for all who watch it (mtxfleet_fanout::Shared)
-//!                           `worker=`, and what cannot be shared --> a node, byte by byte
+//!                                          /- rejected by the node --> the node's response is forwarded
+//!   viewer --> listener --> Gate: DESCRIBE --
+//!                                          \- accepted --> one stream shared by all viewers (mtxfleet_fanout::Shared)
+//!                           workers, and streams that cannot be shared --> forwarded to a node byte for byte
 //! ```
 //!
-//! The module tree in reading order: `process` is what `mtxfleet balancer` knows of it, `server` the process, and `succession` how
-//! one takes over from another; `gate` decides for each viewer, `nodes` where a connection leads, as `words` of their agents say, `upstream` as whom streams are read;
-//! `any_agent` is the one address at which these find the agents; `tls` is what ends here;
-//! `record` tells agents who is served. Cameras are held by `mtxfleet_ingest`.
+//! - `process` starts and controls the proxy process, `server` is its main loop, and `handover` replaces it during an
+//!   upgrade.
+//! - `gate` handles each viewer connection. Cameras are handled by `mtxfleet_ingest`.
+//! - `agents`, `fleet` and `backend_state` track the nodes, and `nodes` chooses one for each connection.
+//! - `upstream` chooses the credentials with which a shared stream is read.
+//! - `record` reports the proxy's clients to the agents.
 
 pub mod process;
 

@@ -1,4 +1,5 @@
-//! Where connections lead: the fleet's nodes, as agents tell of them, in the order in which they are tried.
+//! Chooses the node for each connection. A background task polls the agents for membership and backend states, and
+//! publishes the resulting node list to the rest of the proxy.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -17,16 +18,17 @@ use crate::agents::Agents;
 use crate::fleet::Fleet;
 use crate::words::{self, Word};
 
-/// As often as HAProxy asks.
+/// The same interval as HAProxy's agent checks.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// A node that could not be connected to is the last one to be tried for so long.
+/// After a failed connection attempt, the node is tried last for this long.
 const FAILED_FOR: Duration = Duration::from_secs(5);
 
-/// Nodes tried for one connection.
+/// The maximum number of nodes tried for one connection.
 const MOST_TRIES: usize = 4;
 
-/// A node may have so much more than its share of all connections before others get what is its by name.
+/// The bounded-load factor. Once a node has this multiple of its fair share of connections, streams that hash to it go
+/// to other nodes.
 const OVER_SHARE: f64 = 1.5;
 
 #[derive(Debug)]
@@ -35,11 +37,11 @@ pub(super) struct Nodes {
     name: String,
     known: watch::Sender<Arc<Vec<Node>>>,
     cluster: watch::Sender<String>,
-    /// When each could not be connected to.
+    /// The time of the last failed connection attempt to each node.
     failed: Mutex<HashMap<SocketAddr, Instant>>,
-    /// Connections that were passed on.
+    /// The number of forwarded connections per node.
     pub(super) load: Load<SocketAddr>,
-    /// Nodes are told the clients' addresses.
+    /// Whether to send client addresses to nodes with the PROXY protocol.
     pub(super) send_proxy: bool,
     pub(super) tickets: Arc<Tickets>,
 }
@@ -62,7 +64,7 @@ impl Nodes {
         Self { tickets: Arc::new(tickets), ..self }
     }
 
-    /// With this one distribution node.
+    /// Creates a node list whose only distribution node is at `rtsp`.
     #[cfg(test)]
     pub(super) fn knowing(rtsp: SocketAddr) -> Arc<Self> {
         let (nodes, mut fleet) = (Self::new("lb-1", false), Fleet::example());
@@ -71,7 +73,7 @@ impl Nodes {
         Arc::new(nodes)
     }
 
-    /// Hears the agents for ever.
+    /// Polls the agents and updates the node list. Never returns.
     pub(super) async fn follow(&self, mut agents: Agents, mut fleet: Fleet) {
         let (mut said, began) = (HashMap::new(), Instant::now());
         self.tell(&fleet, &said, |_| true);
@@ -96,7 +98,7 @@ impl Nodes {
     pub(super) fn tell(&self, fleet: &Fleet, said: &HashMap<NodeId, Word>, answers: impl Fn(&NodeId) -> bool) {
         let node = |(id, node): (&NodeId, &crate::fleet::Member)| {
             let word = said.get(id).copied().unwrap_or(Word { is_open: node.is_in_service(), weight: 100.0 });
-            // A word from before does not outweigh what the fleet says now.
+            // A cached backend state must not override the fleet's newer report that the node is out of service.
             let is_open = word.is_open && (answers(id) || node.is_in_service());
             Node {
                 id: id.clone(),
@@ -136,9 +138,9 @@ impl Nodes {
         self.known.subscribe()
     }
 
-    /// Waits until some are known.
+    /// Waits until at least one node is known.
     pub(super) async fn are_known(&self) {
-        // The sender is here.
+        // This cannot fail, because `self` owns the sender.
         _ = self.known.subscribe().wait_for(|nodes| !nodes.is_empty()).await;
     }
 
@@ -146,7 +148,8 @@ impl Nodes {
         self.cluster.borrow().clone()
     }
 
-    /// Distribution nodes, the best first: by stream, so that all who want it meet at one node.
+    /// Returns the distribution nodes in order of preference. The order is a rendezvous hash of `key`, so all readers
+    /// of a stream prefer the same node.
     pub(super) fn in_order(&self, key: &str) -> Vec<Node> {
         let distributes = |node: &&Node| node.role == Role::Distribution;
         let mut nodes: Vec<Node> = self.known.borrow().iter().filter(distributes).cloned().collect();
@@ -156,7 +159,7 @@ impl Nodes {
         let open = nodes.iter().filter(|node| node.is_open);
         let (all, weights) = open.fold((0, 0.0), |(all, weights), node| (all + load(node) + 1, weights + node.weight));
         let is_full = |node: &Node| load(node) as f64 * weights > all as f64 * node.weight * OVER_SHARE;
-        // Positive, so that its bits are in its order.
+        // The score is positive, so its bit pattern sorts in numeric order.
         let score = |node: &Node| Reverse(rendezvous_score(key, node.id.as_str(), node.weight).to_bits());
         nodes.sort_by_cached_key(|node| {
             (!node.is_open, !node.is_alive, failed.contains_key(&node.rtsp), is_full(node), score(node))
@@ -164,14 +167,14 @@ impl Nodes {
         nodes
     }
 
-    /// A connection for this client to the first node that takes it.
+/// Connects to the most preferred node that is reachable, on behalf of `client`.
     pub(super) async fn connect(&self, key: &str, client: SocketAddr) -> io::Result<(Socket, Counted, Node)> {
-        let mut failed = io::Error::new(io::ErrorKind::NotConnected, "no node is known");
+        let mut failed = io::Error::new(io::ErrorKind::NotConnected, "no distribution node is known yet");
         for node in self.in_order(key).into_iter().take(MOST_TRIES) {
             match node::open(node.rtsp, &node.encryption, self.told(client)).await {
                 Ok(socket) => return Ok((socket, self.load.add(node.rtsp), node)),
                 Err(error) => {
-                    tracing::info!(node = %node.id, %error, "a node cannot be connected to");
+                    tracing::info!(node = %node.id, %error, "cannot connect to node");
                     self.failed(node.rtsp);
                     failed = error;
                 }
@@ -197,12 +200,13 @@ impl Nodes {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner).insert(node, Instant::now());
     }
 
-    /// What nodes are told of a client's address.
+    /// Returns the client address to send in a PROXY protocol header, if that is enabled.
     pub(super) fn told(&self, client: SocketAddr) -> Option<SocketAddr> {
         self.send_proxy.then_some(client)
     }
 
-    /// To the server at this address. Of a node that is not known yet nobody can say, unless the fleet has no TLS.
+    /// Returns the encryption for the RTSP server at `address`. Fails for an unknown address, unless no known node uses
+    /// a pinned certificate.
     pub(super) fn encryption_of(&self, address: Option<SocketAddr>) -> io::Result<Encryption> {
         let known = self.known.borrow();
         match known.iter().find(|node| Some(node.rtsp) == address) {
@@ -210,7 +214,7 @@ impl Nodes {
             None if known.iter().all(|node| !matches!(node.encryption, Encryption::Vouched(_))) => {
                 Ok(Encryption::Plain)
             }
-            None => Err(io::Error::other("that node is not known here yet")),
+            None => Err(io::Error::other("the balancer has not discovered this node yet")),
         }
     }
 }
@@ -222,7 +226,7 @@ mod tests {
     use super::*;
     use crate::fixtures::{member, view};
 
-    /// Takes the answer of an agent that hears these of three nodes.
+    /// Merges a response in which only the given nodes, out of three, are alive.
     fn hear(fleet: &mut Fleet, alive: &[u8]) {
         let liveness = |number| if alive.contains(&number) { Liveness::Alive } else { Liveness::Dead };
         let members = (1..=3).map(|number| member(number, liveness(number), NodeState::Active));
@@ -272,7 +276,7 @@ mod tests {
     #[test]
     fn nodes_that_say_they_take_next_to_nobody_get_next_to_nobody_however_many_the_others_have() {
         let (nodes, mut fleet, mut said) = (Nodes::new("lb-1.zone-a", false), Fleet::example(), HashMap::new());
-        let one = fleet.nodes.values().find(|node| node.role == Role::Distribution).expect("it has one").clone();
+        let one = fleet.nodes.values().find(|node| node.role == Role::Distribution).expect("the example fleet has a distribution node").clone();
         fleet.nodes.clear();
         for (number, weight) in (1..).zip([100.0, 100.0, 1.0, 1.0, 1.0, 1.0]) {
             let (id, mut node) = (NodeId::new(format!("dist-{number}")).expect("valid"), one.clone());

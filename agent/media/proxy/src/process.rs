@@ -1,4 +1,5 @@
-//! The process as `mtxfleet balancer` sees it: started, looked at, and succeeded by another where its settings or its program changed.
+//! Controls the RTSP proxy process from `mtxfleet balancer`. It starts the process, checks that it is running, and
+//! replaces it when its settings or the executable change.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,10 +16,10 @@ use tokio::time::Instant;
 
 use crate::succession;
 
-/// One that does not come up is started again after this.
+/// How long to wait for a new process to come up before starting another.
 const START_AGAIN: Duration = Duration::from_secs(5);
 
-/// Who comes to an address.
+/// The kind of client that a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Who {
     Cameras,
@@ -32,27 +33,28 @@ pub struct Bind {
     pub tls: bool,
 }
 
-/// What the process is given on its standard input.
+/// The settings of the proxy process, which it reads as JSON from standard input.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RtspSettings {
-    /// Of this balancer: its streams are read as worker `NAME.STREAM`.
+    /// The balancer's name. It is the prefix of the worker names under which the proxy reads streams.
     pub name: String,
     pub agents: Vec<String>,
     pub token: Option<String>,
-    /// For recordings, from which frames come that were lost with a node.
+    /// The file with the worker token. The proxy needs it to fetch, from recordings, the frames lost when a node fails.
     pub worker_token_file: Option<PathBuf>,
     pub binds: Vec<Bind>,
     pub certificate: Option<String>,
     pub send_proxy: bool,
     pub max_connections: Option<u32>,
-    /// Where Prometheus finds its figures.
+    /// The address on which to serve Prometheus metrics.
     pub metrics: Option<SocketAddr>,
-    /// The program's file, as it was when this was made: another one's process is to take over.
+    /// Identifies the executable, so that an upgrade changes the settings and triggers a handover.
     pub program: String,
 }
 
 impl RtspSettings {
-    /// What tells this program's file from another, also where it was replaced since.
+/// Identifies the running executable by inode, size and modification time. This works even after the file has been
+    /// replaced on disk.
     pub fn this_program() -> io::Result<String> {
         let file = std::fs::metadata("/proc/self/exe")?;
         Ok(format!("{}-{}-{}", file.ino(), file.len(), file.mtime()))
@@ -70,7 +72,7 @@ pub struct Process {
     settings: RtspSettings,
     child: Option<Child>,
     started: Option<Instant>,
-    /// It was seen at work.
+    /// Whether the process has been seen running with these settings.
     has_run: bool,
 }
 
@@ -79,11 +81,13 @@ impl Process {
         Self { program, dir: dir.to_owned(), settings, child: None, started: None, has_run: false }
     }
 
-    /// Sees to it that one runs with these settings, or that none takes anybody where there is nothing to listen at. It outlives this
-    /// program. `has_ports`: HAProxy has its ports until it was reloaded.
+    /// Ensures that a proxy process is running with the current settings, or retires it if there are no listen
+    /// addresses. The proxy process outlives its parent. Set `has_ports` if HAProxy may still hold the ports, which it
+    /// does until it is reloaded.
     ///
     /// # Errors
-    /// When it cannot be started, or somebody else listens there ([`io::ErrorKind::AddrInUse`]).
+    /// Fails if the process cannot be started, or with [`io::ErrorKind::AddrInUse`] if another program listens on one
+    /// of the addresses.
     pub async fn tend(&mut self, has_ports: bool) -> io::Result<()> {
         let running = succession::look(&self.dir).await?;
         if self.settings.binds.is_empty() {
@@ -94,7 +98,7 @@ impl Process {
             return Ok(());
         }
         if let Some(status) = self.child.as_mut().map(Child::try_wait).transpose()?.flatten() {
-            tracing::error!(%status, "the process for RTSP has ended; its last lines say why");
+            tracing::error!(%status, "the RTSP proxy process exited, see its last log lines for the reason");
             self.child = None;
         }
         if self.started.is_some_and(|started| started.elapsed() < START_AGAIN) {
@@ -118,25 +122,26 @@ impl Process {
         if let Some(mut input) = child.stdin.take() {
             input.write_all(serde_json::to_string(&self.settings)?.as_bytes()).await?;
         }
-        tracing::info!("a process for RTSP is started");
+        tracing::info!("started the RTSP proxy process");
         self.child = Some(child);
         Ok(())
     }
 }
 
-/// HAProxy shares its ports with whatever HAProxy has them, so that a reload refuses nobody. With any other than its own it would get
-/// half of the clients, and the other one's know nothing of this fleet's drains.
+/// Checks that nothing listens on these addresses. HAProxy uses `SO_REUSEPORT` for seamless reloads, so it would
+/// silently share a port with an unrelated HAProxy. That one would receive half of the clients and would ignore this
+/// fleet's drains.
 ///
 /// # Errors
-/// When somebody listens at one of these addresses.
+/// Fails if one of the addresses is in use.
 pub fn all_free(binds: impl IntoIterator<Item = SocketAddr>) -> io::Result<()> {
     let taken = |bind: &SocketAddr| {
         std::net::TcpListener::bind(bind).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
     };
     binds.into_iter().find(taken).map_or(Ok(()), |bind| {
         let why = format!(
-            "{bind} is taken, perhaps by the HAProxy of a `mtxfleet balancer` with another --dir: end that one, or use its --dir; \
-             on a node MediaMTX has it: choose another port"
+            "{bind} is already in use. If it belongs to a `mtxfleet balancer` with a different --dir, stop that balancer or use \
+             its --dir. If it belongs to MediaMTX on this machine, choose another port"
         );
         Err(io::Error::new(io::ErrorKind::AddrInUse, why))
     })

@@ -1,4 +1,5 @@
-//! Tells an agent who watches and publishes here: nodes see one reader of each stream, and cameras at their own addresses.
+//! Reports the proxy's viewers and cameras to an agent. Nodes cannot work this out themselves, because they see only
+//! one reader per shared stream, and see cameras at the cameras' own addresses.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use crate::process::RtspSettings;
 
 const EVERY: Duration = Duration::from_secs(2);
 
-/// While `serving` lasts, and once more when it is over. `agents` leads to an agent; after a failure a new connection does, to the next.
+/// Sends reports periodically while `serving` runs, and once more when it ends. `agents` is the URL of the local proxy
+/// to the agents. After a failure, a new connection is opened, which reaches the next agent.
 pub(super) async fn tell_during(
     serving: impl Future<Output = ()>,
     settings: &RtspSettings,
@@ -27,7 +29,7 @@ pub(super) async fn tell_during(
         let told = ToldRecords { records: Vec::new(), balancer: Some(record(&settings.name, gate, publishing)) };
         let request = client.post(format!("{agents}/v1/worker-records")).bearer_auth(token.trim());
         if let Err(error) = request.json(&told).send().await.and_then(reqwest::Response::error_for_status) {
-            tracing::debug!(%error, "an agent does not take who is served here");
+            tracing::debug!(%error, "cannot report viewers and cameras to an agent");
             client = new_client();
         }
     };

@@ -1,4 +1,5 @@
-//! The process: listens, lets connections in, and ends when it was succeeded and the last one has left.
+//! The main loop of the RTSP proxy process. It listens for cameras and viewers and dispatches their connections. After
+//! a successor has taken over, the process exits when its last connection is gone.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener as Listener};
@@ -34,24 +35,26 @@ use crate::succession::{self, Calls};
 use crate::tls::Certificate;
 use crate::upstream::Viewers;
 
-/// As HAProxy's own at the start: nobody is sent away while no node is known yet.
+/// How long to wait for the first node list before accepting clients, so that early clients are not rejected. HAProxy's
+/// startup waits equally long.
 const HEAR_FIRST: Duration = Duration::from_secs(3);
 
-/// After an error of `accept` that comes back at once (no file descriptor is left).
+/// The delay after a failed `accept`. It prevents a busy loop when the process has run out of file descriptors.
 pub(super) const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 const METRICS_AGAIN: Duration = Duration::from_secs(1);
 
-/// Connections that wait to be accepted.
+/// The length of the kernel's queue of connections waiting to be accepted.
 const BACKLOG: i32 = 1024;
 
-/// A stream stays open after its last viewer.
+/// How long a shared stream stays open after its last viewer leaves.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// A node that does not answer, as one whose machine hangs, is left for another one.
+/// A shared stream switches to another node if its node does not respond for this long, for example because the machine
+/// is frozen.
 const LEG_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Open files that are left for all but clients.
+/// File descriptors reserved for everything other than client connections.
 const OTHER_FILES: u64 = 256;
 
 /// A refused client gets this long to send its first request, so that the 503 can repeat the `CSeq`.
@@ -68,12 +71,13 @@ struct Server {
     refusals: Semaphore,
 }
 
-/// Runs until another process has taken over and nobody is connected any more.
+/// Runs the proxy until another process has taken over and all remaining connections have closed.
 ///
 /// # Errors
-/// When it cannot listen, or has no certificate to show.
+/// Fails if an address cannot be bound or the TLS certificate cannot be loaded.
 pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
-    // Tried first: once the process before has given its sockets away, it takes nobody any more.
+    // Test the addresses first, because the previous process stops accepting clients once it has handed over its
+    // listeners.
     settings.binds.iter().try_for_each(|bind| bound(bind.address).map(drop))?;
     let nodes = Arc::new(
         Nodes::new(&settings.name, settings.send_proxy).with_tickets(Tickets::new(settings.worker_token_file.clone())),
@@ -97,7 +101,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let calls = Calls::listen(dir)?;
     for (bind, socket) in settings.binds.iter().zip(&sockets) {
         let listener = TcpListener::from_std(socket.try_clone()?)?;
-        tracing::info!(address = %bind.address, who = ?bind.who, tls = bind.tls, "RTSP is served");
+        tracing::info!(address = %bind.address, who = ?bind.who, tls = bind.tls, "listening for RTSP connections");
         let accepting = accept(Arc::clone(&server), *bind, listener, connections.clone());
         tokio::spawn(succeeded.clone().run_until_cancelled_owned(accepting));
     }
@@ -110,15 +114,15 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
         calls.answer(&identity, sockets, take_over).await;
         succeeded.cancel();
         connections.close();
-        tracing::info!(connections = connections.len(), "this process takes no new connections");
+        tracing::info!(connections = connections.len(), "no longer accepting connections");
         connections.wait().await;
     };
     record::tell_during(serving, &settings, &agents_url, &server.gate, &server.publishing).await;
-    tracing::info!("the last connection has ended, or is another process's");
+    tracing::info!("all connections are closed or handed over, exiting");
     Ok(())
 }
 
-/// One socket for each address, those of the process before where it had them.
+/// Returns one listener per address, reusing those inherited from the previous process where possible.
 fn listen(binds: &[Bind], inherited: Vec<Listener>) -> io::Result<Vec<Listener>> {
     let mut inherited: Vec<_> = inherited.into_iter().map(|socket| (socket.local_addr().ok(), socket)).collect();
     let socket = |bind: &Bind| {
@@ -141,7 +145,7 @@ fn bound(address: SocketAddr) -> io::Result<socket2::Socket> {
     let socket =
         socket2::Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP)).map_err(named)?;
     socket.set_reuse_address(true)?;
-    // HAProxy may have had the port until now, and closes it when it is reloaded.
+    // HAProxy may still hold the port. It releases the port when it is reloaded.
     socket.set_reuse_port(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into()).map_err(named)?;
@@ -153,7 +157,7 @@ async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connecti
         let (socket, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted; if files ran out, raise `ulimit -n`");
+                tracing::warn!(%error, "cannot accept a connection (if file descriptors ran out, raise `ulimit -n`)");
                 tokio::time::sleep(ACCEPT_AGAIN).await;
                 continue;
             }
@@ -161,16 +165,16 @@ async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connecti
         let server = Arc::clone(&server);
         let kind = if bind.who == Who::Cameras { ClientKind::Camera } else { ClientKind::Viewer };
         let Some(slot) = server.admission.admit(kind) else {
-            tracing::warn!(%peer, "refused: as many clients as are allowed are connected");
+            tracing::warn!(%peer, "connection rejected: the connection limit has been reached");
             if bind.who == Who::Cameras {
                 server.publishing.count_refused();
             }
-            tokio::spawn(async move { server.refuse(socket).await });
+            tokio::spawn(async move { server.refuse( socket).await });
             continue;
         };
         connections.spawn(async move {
-            if let Err(error) = slot.supervise(server.serve(bind, socket, peer, &slot)).await {
-                tracing::debug!(%peer, %error, "a connection has ended");
+            if let Err(error) = slot.supervise( server.serve(bind, socket, peer, &slot)).await {
+                tracing::debug!(%peer, %error, "connection closed with an error");
             }
         });
         // An evicted connection closes its socket before the next one is accepted.
@@ -230,7 +234,7 @@ impl Server {
         }
     }
 
-    /// Serves a connection of the process before this one.
+    /// Takes over a connection from the previous process and serves it.
     async fn take_over(self: Arc<Self>, errand: Errand, call: Call) {
         let kind = if matches!(errand, Errand::Viewer(_)) { ClientKind::Viewer } else { ClientKind::Camera };
         let Some(slot) = self.admission.admit(kind) else { return };
@@ -242,7 +246,7 @@ impl Server {
             Errand::Look | Errand::Retire | Errand::Succeed => return,
         };
         if let Err(error) = served {
-            tracing::debug!(%error, "a connection of the process before was not taken, or has ended");
+            tracing::debug!(%error, "a connection from the previous process was not taken over or closed with an error");
         }
     }
 
@@ -256,14 +260,15 @@ impl Server {
     }
 }
 
-/// How a stream is read from the fleet: as a worker that every drain waits for.
+/// Returns the configuration for reading shared streams from the fleet. The proxy reads as a worker, so drains wait for
+/// it to move.
 fn upstream(
     settings: &RtspSettings,
     nodes: &Arc<Nodes>,
     viewers: &Arc<Viewers>,
     url: String,
 ) -> Box<mtxfleet_fanout::Upstream> {
-    // While one takes over from another, both read.
+    // Include the process ID, because the old and the new process both read during a handover.
     let prefix = format!("{}-{}", settings.name, std::process::id());
     let (token, nodes, viewers) = (settings.worker_token_file.clone(), Arc::clone(nodes), Arc::clone(viewers));
     Box::new(move |stream: &StreamName| {
@@ -278,19 +283,20 @@ fn upstream(
     })
 }
 
-/// Two files for each client, as HAProxy counts.
+/// Derives the connection limit from the file descriptor limit. Like HAProxy, it assumes two descriptors per client.
 fn as_many_as_fit() -> usize {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(1 << 20);
     (limit.saturating_sub(OTHER_FILES) / 2).clamp(16, 500_000) as usize
 }
 
-/// Does not end. The process before this one lets go of the port in a moment.
+/// Serves the metrics endpoint and never returns. Binding is retried, because the previous process may hold the port a
+/// little longer.
 async fn show_metrics(listen: SocketAddr, server: Arc<Server>) {
     loop {
         let server = Arc::clone(&server);
         match MetricsListener::start(listen, move || page(&server)).await {
             Ok(_listens) => return std::future::pending().await,
-            Err(error) => tracing::info!(%listen, %error, "the figures cannot be shown yet"),
+            Err(error) => tracing::info!(%listen, %error, "cannot listen for metrics requests, will retry"),
         }
         tokio::time::sleep(METRICS_AGAIN).await;
     }
@@ -302,7 +308,7 @@ fn page(server: &Server) -> String {
     viewers + &shared.metrics()
 }
 
-/// Of this process alone, in Prometheus's text format.
+/// Renders this process's metrics in the Prometheus text format.
 pub fn figures(shared: u64, passed: u64, cameras: &Status) -> String {
     let figure = |name: &str, kind: &str, help: &str, value: u64| {
         let name = format!("mtxfleet_balancer_{name}");
@@ -311,18 +317,18 @@ pub fn figures(shared: u64, passed: u64, cameras: &Status) -> String {
     let counter = |name: &str, help: &str, value: u64| figure(name, "counter", help, value);
     let Status { cameras, moved, rescued, passed_on, refused, lost_bytes } = cameras;
     [
-        counter("shared_total", "Connections of viewers who got the stream that all share.", shared),
+        counter("shared_total", "Viewer connections served from a shared stream.", shared),
         counter(
             "passed_total",
-            "Connections passed to a node: of workers, and of viewers whose stream cannot be shared.",
+            "Connections forwarded to a node: workers, and viewers of streams that cannot be shared.",
             passed,
         ),
-        figure("cameras", "gauge", "Cameras that publish, and are held.", cameras.len() as u64),
-        counter("cameras_moved_total", "Times that a held camera changed nodes.", *moved),
-        counter("cameras_rescued_total", "Times among them in which its node had failed.", *rescued),
-        counter("cameras_passed_total", "Cameras that could not be held, and were passed to one node.", *passed_on),
-        counter("cameras_refused_total", "Cameras refused, there being too many.", *refused),
-        counter("cameras_lost_bytes_total", "Bytes of held cameras that no node got in time.", *lost_bytes),
+        figure("cameras", "gauge", "Publishing cameras whose connections the balancer currently holds.", cameras.len() as u64),
+        counter("cameras_moved_total", "Moves of a held camera to another node.", *moved),
+        counter("cameras_rescued_total", "Moves of a held camera that were caused by a node failure.", *rescued),
+        counter("cameras_passed_total", "Camera connections that could not be held and were forwarded to a single node.", *passed_on),
+        counter("cameras_refused_total", "Camera connections rejected because of the connection limit.", *refused),
+        counter("cameras_lost_bytes_total", "Bytes from held cameras that were dropped because no node accepted them in time.", *lost_bytes),
     ]
     .concat()
 }

@@ -1,6 +1,8 @@
-//! How one process takes over from another, which it calls at `rtsp.sock` in the balancer's folder. The listening sockets go over first,
-//! so that nobody who is connecting is refused. From then on that name is the successor's, and the old one's connections call there, each
-//! for itself ([`mtxfleet_rtsp::Successor`]). Those through TLS stay until they end; the old process ends with the last one.
+//! The handover from one proxy process to the next, over the Unix socket `rtsp.sock` in the balancer's directory.
+//!
+//! The new process takes the listening sockets first, so no connecting client is refused. It then takes over
+//! `rtsp.sock`, and the old process hands over its connections one by one ([`mtxfleet_rtsp::Successor`]). TLS
+//! connections cannot be handed over, so the old process keeps running until the last of them closes.
 
 use std::io;
 use std::net::TcpListener;
@@ -14,7 +16,7 @@ pub(super) fn path(dir: &Path) -> PathBuf {
     dir.join("rtsp.sock")
 }
 
-/// The identity of the process that runs there; `None` when none does.
+/// Returns the identity (settings hash) of the running proxy process, or `None` if none is running.
 pub(super) async fn look(dir: &Path) -> io::Result<Option<String>> {
     Ok(ask(dir, &Errand::Look).await?.map(|(identity, _)| identity))
 }
@@ -23,7 +25,8 @@ pub(super) async fn retire(dir: &Path) -> io::Result<()> {
     ask(dir, &Errand::Retire).await.map(drop)
 }
 
-/// The sockets of the process that runs there, which takes nobody from now on; none when none does.
+/// Takes the listening sockets from the running process, which then stops accepting clients. Returns an empty list if
+/// no process is running.
 pub(super) async fn succeed(dir: &Path) -> io::Result<Vec<TcpListener>> {
     Ok(ask(dir, &Errand::Succeed).await?.map(|(_, sockets)| sockets).unwrap_or_default())
 }
@@ -38,12 +41,12 @@ async fn ask(dir: &Path, errand: &Errand) -> io::Result<Option<(String, Vec<TcpL
     Ok(Some((identity, files.into_iter().map(TcpListener::from).collect())))
 }
 
-/// Where the others call.
+/// The Unix socket on which this process receives control requests and handed-over connections.
 #[derive(Debug)]
 pub(super) struct Calls(UnixListener);
 
 impl Calls {
-    /// From now on this process is the one that is called.
+    /// Binds the control socket, atomically replacing that of the previous process.
     pub(super) fn listen(dir: &Path) -> io::Result<Self> {
         let (path, new) = (path(dir), dir.join("rtsp.sock.new"));
         _ = std::fs::remove_file(&new);
@@ -52,7 +55,8 @@ impl Calls {
         Ok(Self(listener))
     }
 
-    /// Answers until this process is to take nobody any more. Connections of those before it go to `take_over`.
+    /// Serves requests until this process is retired or replaced. Connections handed over by earlier processes are
+    /// passed to `take_over`.
     pub(super) async fn answer(self, identity: &str, sockets: Vec<TcpListener>, take_over: impl Fn(Errand, Call)) {
         loop {
             let Ok((stream, _)) = self.0.accept().await else {
@@ -70,7 +74,7 @@ impl Calls {
                     }
                 }
                 Ok(errand) => take_over(errand, call),
-                Err(error) => tracing::info!(%error, "a call is not understood"),
+                Err(error) => tracing::info!(%error, "invalid request on the control socket"),
             }
         }
     }
@@ -82,18 +86,18 @@ mod tests {
 
     #[tokio::test]
     async fn whoever_is_connecting_is_accepted_by_the_successor() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let old = TcpListener::bind("127.0.0.1:0").expect("a port");
         let at = old.local_addr().expect("bound");
-        let _connecting = std::net::TcpStream::connect(at).expect("it listens");
-        assert_eq!(look(dir.path()).await.expect("nobody runs"), None);
+        let _connecting = std::net::TcpStream::connect(at).expect("connect to the listener");
+        assert_eq!(look(dir.path()).await.expect("query the control socket"), None);
         let answering = Calls::listen(dir.path()).expect("a socket").answer("one", vec![old], |_, _| {});
         let ((), taken) = tokio::join!(answering, async {
-            assert_eq!(look(dir.path()).await.expect("it answers").as_deref(), Some("one"));
+            assert_eq!(look(dir.path()).await.expect("query the control socket").as_deref(), Some("one"));
             succeed(dir.path()).await.expect("handed over")
         });
         assert_eq!(taken[0].local_addr().expect("bound"), at);
-        taken[0].accept().expect("who waited is there");
-        assert_eq!(look(dir.path()).await.expect("nobody runs"), None);
+        taken[0].accept().expect("the pending connection should be accepted");
+        assert_eq!(look(dir.path()).await.expect("query the control socket"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Clients' TLS, which ends here. The certificate is read again when its file changes.
+//! Terminates TLS for clients of the proxy. The certificate is reloaded when its file changes.
 
 use std::io;
 use std::path::Path;
@@ -32,7 +32,7 @@ impl Certificate {
     fn acceptor(&self) -> TlsAcceptor {
         let (read, acceptor) = &mut *self.read.lock().unwrap_or_else(PoisonError::into_inner);
         let now = changed(&self.file);
-        // Whoever renews it may be in the middle of that: then the old one is shown.
+        // If loading fails, keep the old certificate. A renewal may still be writing the file.
         if now != *read
             && let Ok(new) = self::acceptor(&self.file)
         {
@@ -47,7 +47,7 @@ fn changed(file: &str) -> Option<SystemTime> {
 }
 
 fn acceptor(file: &str) -> io::Result<TlsAcceptor> {
-    let named = |why: &dyn std::fmt::Display| io::Error::other(format!("the certificate in {file}: {why}"));
+    let named = |why: &dyn std::fmt::Display| io::Error::other(format!("cannot load the certificate in {file}: {why}"));
     let file = Path::new(file);
     let chain = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let key = PrivateKeyDer::from_pem_file(file).map_err(|error| named(&error))?;

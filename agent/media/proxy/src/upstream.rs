@@ -1,5 +1,6 @@
-//! As whom the one stream for all viewers is read: as one of them. Each was let in by a node just before he came here. Where one's login
-//! is refused, another's is shown; where that goes on, those who were refused are disconnected, and log in anew.
+//! Chooses the credentials and the node with which a shared stream is read. The proxy reuses the credentials of one of
+//! the stream's viewers, each of which a node has already accepted. If a node rejects them, the proxy tries another
+//! viewer's. If rejections continue, the affected viewers are disconnected and must authenticate again.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,16 +20,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::nodes::Nodes;
 
-/// A leg that is asked for again so soon had no luck at the node where the last one went.
+/// A new leg requested within this time of the previous one is treated as a retry after a failure.
 const SOON: Duration = Duration::from_secs(15);
 
-/// A login server may be away for a while; then whoever is there stays.
+/// How long rejections must continue before viewers are disconnected. This lets viewers survive a short outage of the
+/// authentication server.
 const REFUSED_FOR: Duration = Duration::from_secs(60);
 
-/// What a viewer showed when he was let in.
+/// The credentials, query string and address with which a viewer was authorized.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Access {
-    /// User and password.
+    /// The user name and password.
     pub login: Option<(String, String)>,
     pub query: String,
     pub client: SocketAddr,
@@ -44,7 +46,7 @@ impl Access {
     }
 }
 
-/// Logins reach no log.
+/// Omits the credentials and the query string, to keep them out of logs.
 impl std::fmt::Debug for Access {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Access").field("client", &self.client).finish_non_exhaustive()
@@ -61,28 +63,28 @@ struct Viewer {
 
 #[derive(Debug, Default)]
 struct Stream {
-    /// The one whose turn it is last.
+    /// The stream's viewers. The last one's credentials are used for the next leg.
     viewers: Vec<Viewer>,
-    /// Where the last leg was sent.
+    /// The node to which the previous leg connected, and when.
     last: Option<(SocketAddr, Instant)>,
-    /// Since when one login after the other is refused, and when the last one was.
+    /// The times of the first and the latest rejection in the current series of rejections.
     refused: Option<(Instant, Instant)>,
 }
 
-/// Who watches what.
+/// The viewers of each shared stream.
 #[derive(Debug)]
 pub(super) struct Viewers {
     nodes: Arc<Nodes>,
     streams: Mutex<HashMap<StreamName, Stream>>,
 }
 
-/// One who watches, until this is dropped.
+/// Keeps a viewer registered until this guard is dropped.
 #[derive(Debug)]
 pub(super) struct Watching {
     viewers: Arc<Viewers>,
     stream: StreamName,
     id: u64,
-    /// Cancelled when he is to log in anew.
+    /// Cancelled when the viewer must be disconnected so that it authenticates again.
     pub expired: CancellationToken,
     registration: Option<Registration>,
 }
@@ -113,7 +115,7 @@ impl Viewers {
         Watching { viewers: Arc::clone(self), stream: stream.clone(), id, expired, registration: None }
     }
 
-    /// For the upstream of a stream.
+    /// Returns the connector that opens the upstream legs of `stream`.
     pub(super) fn entrance(self: &Arc<Self>, stream: &StreamName) -> Arc<dyn Entrance> {
         Arc::new(Upstream { viewers: Arc::clone(self), stream: stream.clone() })
     }
@@ -147,7 +149,7 @@ impl Upstream {
             let mut streams = self.viewers.lock();
             let watched =
                 streams.get_mut(&self.stream).and_then(|stream| Some((stream.viewers.last()?.access.clone(), stream)));
-            let (access, stream) = watched.ok_or_else(|| io::Error::other("nobody watches it any more"))?;
+            let (access, stream) = watched.ok_or_else(|| io::Error::other("the stream has no viewers left"))?;
             let node = match named {
                 Some(node) => {
                     stream.last = node.parse().ok().map(|node| (node, Instant::now()));
@@ -157,7 +159,7 @@ impl Upstream {
             };
             (node, access)
         };
-        // An order has the name that a node says of itself.
+        // A move request contains the address that the node advertises, which may be a host name.
         let address = match node.parse() {
             Ok(address) => Some(address),
             Err(_) => tokio::net::lookup_host(&node).await?.next(),
@@ -203,13 +205,14 @@ impl Entrance for Upstream {
         };
         let is_his = |viewer: &Viewer| has_login(viewer) && viewer.access.query == pass.query;
         stream.viewers.iter_mut().for_each(|viewer| viewer.was_refused |= is_his(viewer));
-        // Their turn comes last.
+        // Move the rejected viewers to the front, so that their credentials are tried last.
         stream.viewers.sort_by_key(|viewer| !is_his(viewer));
         let since =
             stream.refused.filter(|(_, last)| last.elapsed() < SOON).map_or_else(Instant::now, |(since, _)| since);
         stream.refused = Some((since, Instant::now()));
         if since.elapsed() >= REFUSED_FOR {
-            tracing::warn!(stream = %self.stream, "one viewer's login after the other is refused: these are to log in anew");
+            tracing::warn!(stream = %self.stream, "nodes keep rejecting viewers' credentials, disconnecting those viewers so that they \
+             authenticate again");
             stream.viewers.iter().filter(|viewer| viewer.was_refused).for_each(|viewer| viewer.expired.cancel());
         }
     }

@@ -1,5 +1,5 @@
-//! What agents say of their nodes to load balancers: the same line that HAProxy asks for, so that a node in a drain knows when this
-//! balancer sends nobody any more.
+//! Polls each agent's agent-check port for the backend state of its node. The proxy uses the same protocol as HAProxy,
+//! so a draining node can tell when this balancer has stopped sending it new clients.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,19 +15,19 @@ use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An answer has some ten characters.
+/// A normal response is about ten bytes long.
 const LONGEST: u64 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Word {
-    /// The node takes new connections.
+    /// Whether the node accepts new connections.
     pub is_open: bool,
-    /// Its share of them, above 0.
+    /// The node's relative share of new connections. Always greater than 0.
     pub weight: f64,
 }
 
 impl Word {
-    /// `None` where it says nothing of that.
+    /// Parses an agent-check response. Returns `None` if it contains no state keyword.
     fn of(answer: &str) -> Option<Self> {
         let mut words = answer.split_ascii_whitespace();
         let is_open = words.clone().find_map(|word| match word {
@@ -40,7 +40,7 @@ impl Word {
     }
 }
 
-/// Asks all at once. Who does not answer is left out: his last word holds.
+/// Polls all agents concurrently. Agents that do not respond are omitted, so their previous state stays in effect.
 pub(super) async fn ask(balancer: &str, agents: impl Iterator<Item = (NodeId, SocketAddr)>) -> HashMap<NodeId, Word> {
     let asking = agents.map(|(node, agent)| {
         let greeting = format!("{balancer}/rtsp/{node}\n{HAS_WEIGHTS}\n");

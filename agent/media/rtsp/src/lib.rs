@@ -1,7 +1,6 @@
-//! A balancer's connections, whoever is at their other ends.
-//!
-//! The module tree in reading order: `node` opens one to a node, and `load` counts them; `logins` notes whom a node refuses; `splice` passes
-//! one on as it is; `successor` hands one to the process that has taken over from this one.
+//! Connection handling shared by the camera side and the viewer side of the balancer. This crate connects to nodes,
+//! counts the connections to each node, tracks authentication failures, and forwards bytes between a client and a node.
+//! During an upgrade, it also hands open connections to the new balancer process.
 
 pub mod node;
 
@@ -42,18 +41,16 @@ pub fn unavailable(request: &[u8]) -> Vec<u8> {
     let header = sequence.map(|sequence| format!("CSeq: {sequence}\r\n")).unwrap_or_default();
     format!("RTSP/1.0 503 Service Unavailable\r\n{header}\r\n").into_bytes()
 }
-
 /// Finds a header among the complete lines of an RTSP or HTTP request, which need not be complete or valid itself.
 fn header_value<'a>(request: &'a [u8], name: &str) -> Option<&'a str> {
-    let lines = request.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"));
+    let lines = request.split_inclusive(|byte| *byte = = b'\n').filter(|line| line.ends_with(b"\n"));
     let mut headers = lines.filter_map(|line| std::str::from_utf8(line).ok()?.split_once(':'));
     headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
 }
-
 /// Serializes a request.
 pub fn request_bytes(request: &rtsp_types::Request<Vec<u8>>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    // Writing to memory does not fail.
+// Writing to memory does not fail.
     _ = request.write(&mut bytes);
     bytes
 }
@@ -61,10 +58,11 @@ pub fn request_bytes(request: &rtsp_types::Request<Vec<u8>>) -> Vec<u8> {
 pub trait Duplex: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin {}
 impl<T: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin> Duplex for T {}
 
-/// A plain one, or one through TLS.
+/// A plain TCP connection (left) or a TLS connection (right).
 pub type Socket = Either<TcpStream, Box<dyn Duplex>>;
 
-/// Of a plain connection: another process can go on with that.
+/// Returns the file descriptor of a plain TCP connection, which can be passed to another process. Returns `None` for
+/// TLS connections, because their session state cannot be passed along.
 pub fn file(socket: &Socket) -> Option<BorrowedFd<'_>> {
     match socket {
         Either::Left(plain) => Some(plain.as_fd()),
@@ -72,15 +70,15 @@ pub fn file(socket: &Socket) -> Option<BorrowedFd<'_>> {
     }
 }
 
-/// A connection that another process has had.
+/// Wraps the file descriptor of a TCP connection that another process has handed over.
 ///
 /// # Errors
-/// When the file is no socket.
+/// Fails if the file descriptor is not a socket.
 pub fn adopt(file: OwnedFd) -> io::Result<TcpStream> {
     TcpStream::from_std(file.into())
 }
 
-/// The path that a request names, without its query.
+/// Returns the path of the request URL, without the query string or surrounding slashes.
 pub fn path(request: &rtsp_types::Request<Vec<u8>>) -> &str {
     request.request_uri().map_or("", |url| url.path().trim_matches('/'))
 }

@@ -1,13 +1,14 @@
-//! How many connections each node has from here.
+//! Counts the open connections from this process to each node. The balancer uses the counts to spread new connections.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// By whatever names a node. Each of its connections holds a reference to its entry.
+/// Connection counts, keyed by any node identifier. Each connection holds a reference to its node's entry, so the
+/// reference count is the connection count.
 #[derive(Debug)]
 pub struct Load<K>(Mutex<BTreeMap<K, Arc<()>>>);
 
-/// A connection counts until this is dropped.
+/// A guard that keeps one connection counted until the guard is dropped.
 #[derive(Debug, Default)]
 pub struct Counted {
     _entry: Arc<()>,

@@ -1,4 +1,5 @@
-//! What nodes answer to those who want in. MediaMTX tells nobody whom it refuses, and a balancer sees it.
+//! Tracks the authentication failures that nodes return to the balancer's clients. MediaMTX does not report which
+//! clients it rejects, but the balancer sees every response.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,7 +10,7 @@ use mtxfleet_wire::{Attempt, Mono, Refusal, Refusals};
 use rtsp_types::{Method, Request, StatusCode, headers};
 use tokio::time::Instant;
 
-/// Cheap to clone.
+/// Recent authentication failures, by client and stream. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct Logins(Instant, Arc<Mutex<Refusals>>);
 
@@ -30,7 +31,7 @@ impl Logins {
         let stream = crate::path(request);
         let login = request.header(&headers::AUTHORIZATION).map(|shown| basic(shown.as_str()));
         let user = login.as_ref().map_or("", |login| login.as_ref().map_or("somebody", |(user, _)| user));
-        let wrong = (status == StatusCode::Unauthorized).then_some("whose password is wrong, or who may not");
+        let wrong = (status == StatusCode::Unauthorized).then_some("whose password is wrong or who lacks permission");
         let mut refusals = self.1.lock().unwrap_or_else(PoisonError::into_inner);
         refusals.note(Mono(self.0.elapsed()), Attempt { address: &address, publishes, stream, user }, wrong);
     }
@@ -40,7 +41,7 @@ impl Logins {
     }
 }
 
-/// User and password of a Basic login (RFC 7617).
+/// Parses the user name and password from a Basic `Authorization` header (RFC 7617, section 2).
 pub fn basic(authorization: &str) -> Option<(String, String)> {
     let (scheme, value) = authorization.split_once(' ')?;
     let shown = STANDARD.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;

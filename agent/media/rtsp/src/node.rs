@@ -1,5 +1,5 @@
-//! A connection to a node's server: plain, or through TLS, with the client's address before all else where
-//! it is to know that.
+//! Opens connections to a node's MediaMTX or agent, over plain TCP or TLS. A connection can start with a PROXY protocol
+//! header, so that the node sees the client's address instead of the balancer's.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,44 +13,48 @@ use tokio::time::timeout;
 
 use crate::Socket;
 
-/// A machine that is gone refuses nobody. Within a site it takes milliseconds.
+/// A machine that is down does not refuse connections, so only a timeout detects it. Connecting within a site takes
+/// milliseconds.
 const CONNECT: Duration = Duration::from_secs(1);
 
-/// The system of a server that is frozen takes connections.
+/// The kernel still accepts connections for a frozen server, so the TLS handshake needs its own timeout.
 const GREETS: Duration = Duration::from_secs(2);
 
-/// What a balancer knows of a node when it chooses one.
+/// The information that the balancer uses to choose a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Node {
     pub id: NodeId,
     pub role: Role,
     pub rtsp: SocketAddr,
     pub encryption: Encryption,
-    /// Takes new connections.
+    /// Whether the node accepts new connections.
     pub is_open: bool,
-    /// Heard lately.
+    /// Whether the fleet has seen the node recently.
     pub is_alive: bool,
-    /// Its agent answered the last time that it was asked.
+    /// Whether the node's agent responded to the most recent poll.
     pub answers: bool,
-    /// Its share of new connections, above 0.
+    /// The node's relative share of new connections. Always greater than 0.
     pub weight: f64,
-    /// Its agent's API.
+    /// The address and encryption of the agent's HTTP API.
     pub agent: Option<(SocketAddr, Encryption)>,
 }
 
-/// How a node is spoken to.
+/// The encryption to use when connecting to a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Encryption {
     #[default]
     Plain,
-    /// A TLS-only node that announces no certificate, because its agent runs an earlier release. Its identity is not verified.
+/// A TLS-only node that announces no certificate, because its agent runs an earlier release. Its identity is not verified.
     AnyCertificate,
-    /// At this port, in the place of its plain one.
+    /// Connect with TLS to the given port instead of the plain port, and accept only the certificate with the given
+    /// fingerprint.
     Vouched(Rtsps),
 }
 
+/// Connects to `node`. If `client` is set, sends that address first in a PROXY protocol header.
+///
 /// # Errors
-/// When it cannot be reached in time, or is not who it is to be.
+/// Fails if the node cannot be reached in time or presents the wrong certificate.
 pub async fn open(mut node: SocketAddr, encryption: &Encryption, client: Option<SocketAddr>) -> io::Result<Socket> {
     let tls = match encryption {
         Encryption::Plain => None,
@@ -61,7 +65,7 @@ pub async fn open(mut node: SocketAddr, encryption: &Encryption, client: Option<
         }
     };
     let mut server = timeout(CONNECT, TcpStream::connect(node)).await??;
-    // Packets are small, and readers want them now.
+    // RTP packets are small and sensitive to latency, so disable Nagle's algorithm.
     server.set_nodelay(true)?;
     if let Some(client) = client {
         server.write_all(&proxy_header(client, node)).await?;
@@ -72,8 +76,8 @@ pub async fn open(mut node: SocketAddr, encryption: &Encryption, client: Option<
     }
 }
 
-/// The PROXY protocol, version 2 (`proxy-protocol.txt` of HAProxy, section 2.2). Both ends are told in one family: that of the client,
-/// unless the server's needs the larger one.
+/// Builds a PROXY protocol version 2 header (HAProxy's `proxy-protocol.txt`, section 2.2). Both addresses must be in
+/// the same family, so an IPv4 address is mapped to IPv6 if the other address is IPv6.
 fn proxy_header(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
     const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
     let ends = [client, server].map(|end| end.ip().to_canonical());

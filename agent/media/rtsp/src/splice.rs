@@ -1,4 +1,5 @@
-//! Everything between a client and a node, as it comes.
+//! Forwards bytes unchanged in both directions between a client and a node. The balancer uses this for connections that
+//! it does not need to interpret.
 
 use std::future::poll_fn;
 use std::io;
@@ -15,7 +16,8 @@ use crate::{Call, Errand, Slot, Socket, Successor, adopt, file, header_value};
 
 const READ_SIZE: usize = 32 * 1024;
 
-/// When one side has ended, the other is kept for so long: it may be frozen, or gone without a word.
+/// After one direction closes, the other stays open for this long. The remaining peer may be frozen or may have
+/// vanished without closing.
 const HALF_CLOSED_FOR: Duration = Duration::from_secs(10);
 
 /// A node sends these headers only in response to a SETUP or PLAY that it accepted.
@@ -28,13 +30,13 @@ const MAX_INSPECTED_BYTES: usize = 64 * 1024;
 pub struct Splice {
     pub client: Socket,
     pub node: Socket,
-    /// Read, and not written yet.
+    /// Bytes that were read from the client and have not yet been written to the node.
     pub for_node: BytesMut,
     pub for_client: BytesMut,
 }
 
 impl Splice {
-    /// Like [`Self::run`], for a client that may not be authenticated yet. The slot is marked when the node accepts the client.
+/// Like [`Self::run`], for a client that may not be authenticated yet. The slot is marked when the node accepts the client.
     ///
     /// # Errors
     /// Fails if either connection breaks.
@@ -46,8 +48,7 @@ impl Splice {
         }
         self.run(successor).await
     }
-
-    /// Relays until the node accepts the client or either side closes. No byte is lost if this future is dropped.
+/// Relays until the node accepts the client or either side closes. No byte is lost if this future is dropped.
     async fn relay_handshake(&mut self, slot: &Slot) -> io::Result<()> {
         let (mut requests, mut responses) = (Vec::new(), Vec::new());
         loop {
@@ -76,11 +77,10 @@ impl Splice {
             }
         }
     }
-
-    /// Until both have ended, or the successor has them.
+/// Forwards data until both directions have closed or the connection has been handed to the successor process.
     ///
     /// # Errors
-    /// When either breaks.
+    /// Fails if reading from or writing to either socket fails.
     pub async fn run(mut self, successor: &Successor) -> io::Result<()> {
         let are_plain = file(&self.client).is_some() && file(&self.node).is_some();
         for tries in 0.. {
@@ -101,7 +101,7 @@ impl Splice {
             };
             match self.give(call).await {
                 Ok(()) => break,
-                Err(error) => tracing::info!(%error, "a connection stays with this process for now"),
+                Err(error) => tracing::info!(%error, "connection handover failed, will retry"),
             }
         }
         Ok(())
@@ -113,10 +113,10 @@ impl Splice {
         call.give().await
     }
 
-    /// From the process before this one.
+    /// Takes over a spliced connection from the previous process.
     ///
     /// # Errors
-    /// When it stays there.
+    /// Fails if the handover does not complete. The previous process then keeps the connection.
     pub async fn take(mut call: Call) -> io::Result<Self> {
         let (pending, files) = call.hear::<[Vec<u8>; 2]>().await?;
         let [client, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
@@ -127,7 +127,7 @@ impl Splice {
     }
 }
 
-/// One way, until its end.
+/// Copies data in one direction until end of file, then shuts down the destination.
 fn pass(cx: &mut Context<'_>, from: &mut Socket, read: &mut BytesMut, to: &mut Socket) -> Poll<io::Result<()>> {
     loop {
         while !read.is_empty() {
@@ -161,7 +161,7 @@ mod tests {
         let splice = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::new() };
         let (successor, minute) = (Successor::default(), Duration::from_secs(60));
         let mut running = std::pin::pin!(splice.run(&successor));
-        assert!(tokio::time::timeout(minute, &mut running).await.is_err(), "both are there");
+        assert!(tokio::time::timeout(minute, &mut running).await.is_err(), "the splice should run while both sides are open");
         drop(server);
         assert!(tokio::time::timeout(minute, running).await.is_ok());
     }
@@ -174,7 +174,7 @@ mod tests {
         let ((mut viewer, client), (mut server, node)) = (pair().await?, pair().await?);
         let old = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::from(&b"first"[..]) };
         successor.has_come.cancel();
-        // More than sockets hold: some of it is on its way through the old one.
+        // Send more than the socket buffers hold, so that the old splice has data in flight during the handover.
         let sent: Vec<u8> = (0..16 << 20).map(|at: u32| (at % 251) as u8).collect();
         let sends = async {
             server.write_all(&sent).await?;

@@ -1,13 +1,15 @@
-//! How a connection goes to the process that has taken over. Each goes by itself, and stays where anything fails.
+//! Hands open connections to the process that replaces this one. Each connection is handed over separately, and the old
+//! process keeps the connection if any step fails.
 //!
 //! ```text
-//!   the old process                          its successor, at a Unix socket
-//!   Errand ------------------------------->
-//!   what it keeps of it, and its sockets -->  makes ready, and touches no socket
-//!                 <------------------------  ready         (Call::take)
-//!   yours  (Call::give) ------------------->  goes on with it
+//!   old process                              successor, listening on a Unix socket
+//!   HandoverKind ------------------------->
+//!   connection state and sockets --------->  prepares, but does not use the sockets yet
+//!                 <------------------------  ready  (HandoverConnection::take)
+//!   commit  (HandoverConnection::give) --->  starts serving the connection
 //! ```
-//! What is said is JSON. A successor that does not understand it hangs up, so releases need agree on nothing else.
+//! Messages are JSON. A successor that cannot parse a message closes the Unix socket, so releases need no other version
+//! negotiation.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -29,43 +31,44 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// The other one answers in a millisecond unless the machine is busy. A connection that is being handed over stands still meanwhile.
+/// The peer process normally responds within a millisecond. The client connection is paused during its handover, so
+/// this must be short.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
 
-/// Before a connection's first call; doubled for each further one.
+/// The delay before a connection's first handover attempt. It doubles with each retry.
 const PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// Connections call one after the other, so many in `TURNS` times this.
+/// Handovers are staggered by this interval, in `STAGGER_SLOTS` slots, so that they do not all start together.
 const TURN: Duration = Duration::from_millis(5);
 const TURNS: u32 = 400;
 
-/// Listeners: two for cameras, two for viewers.
+/// The largest message carries the listening sockets: two for cameras and two for viewers.
 const MOST_FILES: usize = 4;
 
-/// Of all that one process keeps of a camera.
+/// The size limit for one message. It must fit everything that a process buffers for one camera.
 const MOST_BYTES: usize = 32 << 20;
 
-/// Why somebody calls.
+/// The first message on a handover connection, which states what the caller wants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Errand {
-    /// Which settings does it run with?
+    /// Asks the running process for its settings.
     Look,
-    /// It is to take nobody any more.
+    /// Tells the running process to stop accepting connections.
     Retire,
-    /// The same, and the caller gets its listeners.
+    /// Like `Retire`, but the running process also passes its listening sockets to the caller.
     Succeed,
-    /// Two sockets, between which all is passed on.
+    /// Hands over two sockets between which all bytes are forwarded.
     Splice,
     Camera,
-    /// With what let him in.
+    /// Hands over a viewer, with the stream name and credentials that a node accepted.
     Viewer(serde_json::Value),
 }
 
-/// Whoever serves after this process. Cheap to clone.
+/// A handle to the process that will replace this one. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct Successor {
     socket: Arc<PathBuf>,
-    /// Cancelled when there is one.
+    /// Cancelled once a successor has started.
     pub has_come: CancellationToken,
     turn: Arc<AtomicU32>,
 }
@@ -75,9 +78,11 @@ impl Successor {
         Self { socket: Arc::new(socket), ..Self::default() }
     }
 
-    /// Waits until there is one, and it is this connection's turn, which it has tried to be rid of so many times before.
+    /// Waits for a successor to start and for this connection's stagger slot, then connects to the successor. `tries`
+    /// is the number of earlier failed handovers of this connection, and sets the backoff.
     pub async fn call(&self, errand: &Errand, mut tries: u32) -> Call {
-        // One of its own is looked at with each packet, and waits for no other connection's.
+        // This future is polled for every packet. A child token avoids contending with other connections for the parent
+        // token's lock.
         self.has_come.child_token().cancelled().await;
         loop {
             let pause = PAUSE.saturating_mul(2_u32.saturating_pow(tries)).min(LONGEST_PAUSE);
@@ -90,7 +95,8 @@ impl Successor {
     }
 }
 
-/// Between two processes, about one errand. Every method fails when the other one hangs up, or takes too long.
+/// A Unix socket connection between the old and the new process, used for one request. Every method fails if the peer
+/// disconnects or times out.
 #[derive(Debug)]
 pub struct Call(UnixStream);
 
@@ -116,26 +122,28 @@ impl Call {
         Ok((serde_json::from_slice(&bytes)?, files))
     }
 
-    /// Until the other one begins to say something, however long that takes.
+    /// Waits, without a timeout, until the peer starts sending.
     pub async fn wait(&self) -> io::Result<()> {
         let peek = || Ok(rustix::net::recv(&self.0, &mut [0][..], RecvFlags::PEEK).map(drop)?);
         self.0.async_io(Interest::READABLE, peek).await
     }
 
-    /// Where this succeeds the connection is the other one's: its sockets are to be dropped here, and not shut down.
+    /// Commits the handover on the sending side. On success the peer owns the client connection, so the caller must
+    /// drop its sockets without shutting them down.
     pub async fn give(mut self) -> io::Result<()> {
         self.hear::<()>().await?;
         self.say(&(), &[]).await
     }
 
-    /// Where this succeeds the connection is this process's.
+    /// Commits the handover on the receiving side. On success this process owns the client connection.
     pub async fn take(mut self) -> io::Result<()> {
         self.say(&(), &[]).await?;
-        // Without a bound: once it is given nobody else serves it. One that gives up hangs up.
+        // No timeout here: once the peer has committed, no other process serves the connection. A peer that aborts
+        // closes the socket.
         self.receive().await.map(drop)
     }
 
-    /// Bytes as they are. The files go with one byte before them.
+    /// Sends a length-prefixed message. The file descriptors are attached to a single byte sent before it.
     pub async fn send(&mut self, bytes: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<()> {
         let sending = async {
             let first = || {
@@ -151,7 +159,7 @@ impl Call {
         timeout(ANSWERS_WITHIN, sending).await?
     }
 
-    /// What was sent, however long that takes.
+    /// Receives one message and its file descriptors, without a timeout.
     pub async fn receive(&mut self) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
         let first = || {
             let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MOST_FILES))];

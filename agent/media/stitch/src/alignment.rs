@@ -1,64 +1,66 @@
-//! Where a leg stands in the output, found from what both have in common.
+//! Finds the position of a new leg in the output by matching the units that both contain.
 //!
-//! Two relays of one source pass sequence numbers and timestamps through unchanged, so one unit equal in number, time
-//! and content is proof. Where the spaces differ (a camera pulled twice, a relay that splits packets), a run of equal
-//! content hashes with equal spacing in time is, if it admits one offset only. A still scene repeats pictures byte for
-//! byte, alone or in a cycle (`frame_num` wraps), and the place where the leg really is may not be in the output yet. So
-//! only units whose content came once count for an offset; all count against it.
+//! Two relays of one source pass sequence numbers and timestamps through unchanged, so one unit with equal numbers,
+//! timestamp and content proves the position. The numbering differs if a camera is pulled twice or a relay splits
+//! packets. In that case the proof is a run of equal, equally spaced content hashes that allows only one offset.
+//!
+//! A still scene repeats frames byte for byte, singly or in a cycle (`frame_num` wraps), and the leg's true position
+//! may not be in the output yet. Therefore only units with unique content support an offset, while any unit can refute
+//! it.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// A whole unit of a leg or of the output, as far as alignment looks at it. Lists are in decode order.
+/// The properties of a complete access unit that alignment compares. Lists of these are in decode order.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mark {
     pub(crate) time: i64,
     pub(crate) first_seq: i64,
     pub(crate) last_seq: i64,
     pub(crate) len: usize,
-    /// `None` for output whose content is no longer kept.
+    /// The content hash, or `None` for an emitted unit whose payload has been discarded.
     pub(crate) hash: Option<u64>,
-    /// Nothing is missing between the mark before and this one.
+    /// True if nothing is missing between the previous unit and this unit.
     pub(crate) joined: bool,
     pub(crate) received: Duration,
 }
 
-/// What to add to a leg's values to get output space.
+/// The amounts to add to a leg's timestamps and sequence numbers to convert them to the output's numbering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Offsets {
     pub(crate) time: i64,
     pub(crate) seq: i64,
-    /// `seq` was the same for every unit compared: the leg has the packets of the output.
+    /// True if `seq` was the same for every compared unit, which means that the leg is packetized like the output.
     pub(crate) seq_steady: bool,
 }
 
 impl Offsets {
-    /// The leg's space is output space.
+    /// The offsets of a leg that uses the same numbering as the output.
     pub(crate) const SAME: Self = Self { time: 0, seq: 0, seq_steady: true };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Search {
     Proven(Offsets),
-    /// One offset fits, and too little speaks for it to stop looking while there is time.
+    /// Exactly one offset fits, but the evidence is weak. The search should continue while time remains.
     Likely(Offsets),
-    /// Several offsets fit, or one for which too little speaks.
+    /// Several offsets fit, or the only one that fits has too little evidence.
     Open,
-    /// Nothing in common.
+    /// The leg and the output have no units in common.
     Nothing,
 }
 
-/// Payload bytes of content that came once, which cannot be equal by accident.
+/// The number of matching payload bytes of unique content that rules out an accidental match.
 const TELLING_BYTES: usize = 1000;
 
-/// Looks for the offset between `leg` and `output`. Units received more than `max_skew` apart are never the same.
+/// Searches for the offset between `leg` and `output`. Units received more than `max_skew` apart never match.
 pub(crate) fn search(output: &[Mark], leg: &[Mark], max_skew: Duration, min_run: usize) -> Search {
     let near = |ours: &Mark, theirs: &Mark| ours.received.abs_diff(theirs.received) <= max_skew;
     if same_packets(output, leg, near) {
         return Search::Proven(Offsets::SAME);
     }
     let candidates = candidates(output, leg, near);
-    // Relays keep timestamps, so the offset 0 is the likely one, and never fits by accident.
+    // Relays preserve timestamps, so offset 0 is the most likely one and does not fit by accident.
     if let Some(same) = candidates.get(&0)
         && !same.refuted
         && same.run >= min_run
@@ -77,8 +79,8 @@ pub(crate) fn search(output: &[Mark], leg: &[Mark], max_skew: Duration, min_run:
     }
 }
 
-/// The same for a leg whose numbers are those of another one, with these offsets: one more relay of a camera that was
-/// pulled anew. So it is placed also where its content says nothing, such as silence.
+/// Returns whether `leg` matches `output` when shifted by `offsets`, which are taken from another leg. This detects a
+/// second relay of a camera that was pulled again, and works even if the content is repetitive, such as silent audio.
 pub(crate) fn shares_numbers(output: &[Mark], leg: &[Mark], offsets: Offsets, max_skew: Duration) -> bool {
     let near = |ours: &Mark, theirs: &Mark| ours.received.abs_diff(theirs.received) <= max_skew;
     let shifted = leg.iter().map(|mark| Mark {
@@ -90,9 +92,9 @@ pub(crate) fn shares_numbers(output: &[Mark], leg: &[Mark], offsets: Offsets, ma
     same_packets(output, &shifted.collect::<Vec<_>>(), near)
 }
 
-/// A unit with the same numbers, time, length and (where still kept) content.
+/// Returns whether both lists contain a unit with the same sequence numbers, timestamp, length and (if known) content.
 fn same_packets(output: &[Mark], leg: &[Mark], near: impl Fn(&Mark, &Mark) -> bool) -> bool {
-    // A clock that goes back gives one timestamp to two units.
+    // The key includes the sequence number because timestamps repeat when a camera's clock goes back.
     let named: HashMap<(i64, i64), &Mark> = output.iter().map(|mark| ((mark.time, mark.last_seq), mark)).collect();
     leg.iter().any(|ours| {
         named.get(&(ours.time, ours.last_seq)).is_some_and(|theirs| {
@@ -103,17 +105,18 @@ fn same_packets(output: &[Mark], leg: &[Mark], near: impl Fn(&Mark, &Mark) -> bo
     })
 }
 
-/// What speaks for and against one offset in time.
+/// The evidence for and against one timestamp offset.
 #[derive(Debug, Default)]
 struct Candidate {
-    /// Equal units.
+    /// The number of matching units.
     run: usize,
-    /// Those among them whose content came once in the output and once on the leg, and their bytes.
+    /// The number of matching units whose content occurs once in the output and once on the leg. `bytes` is their total
+    /// size.
     telling: usize,
     bytes: usize,
-    /// The last unit of the output is among them.
+    /// True if the last unit of the output is one of the matching units.
     to_the_end: bool,
-    /// Units that should have been equal were not.
+    /// True if units that should match at this offset differ.
     refuted: bool,
     seq: i64,
     seq_steady: bool,
@@ -125,7 +128,7 @@ impl Candidate {
     }
 }
 
-/// Where each content stands in the output, and how often on the leg.
+/// For each content hash, its positions in the output and its number of occurrences on the leg.
 struct Occurrences {
     output: HashMap<u64, Vec<usize>>,
     leg: HashMap<u64, usize>,
@@ -157,7 +160,7 @@ fn candidates(output: &[Mark], leg: &[Mark], near: impl Fn(&Mark, &Mark) -> bool
     candidates
 }
 
-/// From the first of a run of equal units, follows it to its end, and notes whether something contradicts it there.
+/// Follows a run of matching units from its first unit to its end, and records the evidence in `candidates`.
 fn follow_run(
     (output, theirs): (&[Mark], usize),
     (leg, ours): (&[Mark], usize),
@@ -165,7 +168,7 @@ fn follow_run(
     candidates: &mut HashMap<i64, Candidate>,
 ) {
     let time = output[theirs].time - leg[ours].time;
-    // Both lists go on without a gap to these, so they are the same unit, or the offset is wrong.
+    // If neither list has a gap before these positions, the units must match or the offset is wrong.
     let comparable = |theirs: usize, ours: usize| output[theirs].joined && leg[ours].joined;
     let equal = |theirs: usize, ours: usize| {
         let (theirs, ours) = (&output[theirs], &leg[ours]);
@@ -174,7 +177,7 @@ fn follow_run(
     let mut refuted = false;
     if theirs > 0 && ours > 0 && comparable(theirs, ours) {
         if output[theirs - 1].hash.is_some() && equal(theirs - 1, ours - 1) {
-            return; // in the middle of a run that was followed from its beginning
+            return; // This run was already followed from its first unit.
         }
         refuted = !equal(theirs - 1, ours - 1);
     }

@@ -1,35 +1,37 @@
-//! Packets of one leg and one track, grouped into access units.
+//! Groups the packets of one track on one leg into access units.
 //!
-//! RTSP runs over TCP here, so packets come in order: a jump in the sequence numbers means packets that this leg will
-//! never bring. A unit is whole when its first packet is known to be the first, no number is missing in it, and its end
-//! was seen. What is not whole is left out, and the next unit says how many packets lie between.
+//! Legs use TCP, so packets arrive in order and a jump in sequence numbers means that this leg will never deliver the
+//! missing packets. A unit is complete when its start and end were both seen and no sequence number is missing.
+//! Incomplete units are dropped, and the next complete unit records the size of the gap.
 
 use std::time::Duration;
 
 use crate::payload::{self, UnitStart};
 use crate::types::{Codec, RtpPacket};
 
-/// Beside its payload, what a buffered packet is counted for: `RtpPacket` itself and the allocation behind `Bytes`.
+/// The bytes charged for a buffered packet in addition to its payload: the `RtpPacket` and the allocation behind
+/// `Bytes`.
 const PACKET_OVERHEAD: usize = 96;
 
-/// Numbers this far back are packets that came twice, not a jump. TCP cannot reorder, but a server may send again.
+/// A packet fewer than this many sequence numbers behind is a duplicate, not a restart. TCP does not reorder, but a
+/// server may resend packets.
 const STALE_WINDOW: i16 = 64;
 
-/// Units of one unmarked packet in a row after which a track of [`Codec::Other`] is taken to be made of such (G.711,
-/// Opus), so that none waits for the next one's timestamp.
+/// After this many consecutive single-packet units without a marker bit (as in G.711 and Opus), every packet of a
+/// [`Codec::Other`] track is treated as a unit. Units then need not wait for the next timestamp.
 const LONE_PACKETS: u32 = 4;
 
-/// What a track's legs have learned of how its sender makes packets.
+/// What the legs of a track have learned about how the sender packetizes access units.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Habits {
     pub(crate) end: UnitEnd,
-    /// The NAL unit types that whole units started with, as bits: of other units, and of keyframes. After a gap a unit
-    /// that starts with another type has lost its start.
+    /// Bit sets of the NAL unit types that have started complete units: index 0 for non-keyframes, index 1 for
+    /// keyframes. After a gap, a unit that starts with any other type has lost its first packets.
     starts: [u64; 2],
-    /// The same of units that a leg began with: the best guess while nothing surer is known.
+    /// Like `starts`, but for the first unit of a leg, whose start is uncertain. Used only while `starts` is empty.
     first_starts: [u64; 2],
-    /// [`Codec::Other`]: units of several packets were seen (MJPEG, metadata). Nothing in a payload tells then whether it
-    /// is the first.
+    /// True if a [`Codec::Other`] track has had multi-packet units (MJPEG, metadata). Such payloads do not show whether
+    /// a packet starts a unit.
     several: bool,
 }
 
@@ -39,47 +41,48 @@ impl Default for Habits {
     }
 }
 
-/// How the end of a unit is known.
+/// How the assembler detects the end of an access unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UnitEnd {
-    /// By the marker bit, or by the next timestamp where it is missing.
+    /// The marker bit ends a unit. If the bit is missing, the next timestamp does.
     Marker,
-    /// By the next timestamp: markers were seen in mid-unit.
+    /// Only the next timestamp ends a unit, because the sender has set marker bits in the middle of units.
     NextTimestamp,
     /// Every packet is a unit.
     EachPacket,
 }
 
-/// What is known when the first packet of a leg comes.
+/// Context for interpreting the first packet of a leg.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Joining {
-    /// An extended sequence number and timestamp: near these the packet's are to be unwrapped.
+    /// The extended sequence number and timestamp near which the packet's values are unwrapped.
     pub(crate) near: Option<(i64, i64)>,
-    /// The leg had been open for longer than the packets of a unit take to come, so this is a unit's first.
+    /// True if the leg has been open for longer than a unit takes to arrive, so the packet must start a unit.
     pub(crate) waited: bool,
 }
 
 impl Joining {
-    /// The packet begins a unit: it is the one after the last of another.
+    /// Returns whether the packet is known to start a unit.
     fn begins(&self, seq: i64, time: i64) -> bool {
         self.waited || self.near.is_some_and(|(last, last_time)| seq == last + 1 && time != last_time)
     }
 }
 
-/// A whole access unit of one leg. Numbers and time are extended, in the leg's own space.
+/// A complete access unit from one leg. Sequence numbers and the timestamp are extended and use the leg's own
+/// numbering.
 #[derive(Clone, Debug)]
 pub(crate) struct Unit {
     pub(crate) time: i64,
     pub(crate) first_seq: i64,
     pub(crate) last_seq: i64,
     pub(crate) packets: Vec<RtpPacket>,
-    /// Payload bytes.
+    /// The total payload size in bytes.
     pub(crate) len: usize,
     pub(crate) keyframe: bool,
     pub(crate) start: UnitStart,
     pub(crate) gap: Gap,
     pub(crate) received: Duration,
-    /// Content hash, once somebody needed it.
+    /// The content hash, computed on first use.
     pub(crate) hash: Option<u64>,
 }
 
@@ -93,18 +96,18 @@ impl Unit {
     }
 }
 
-/// What lies between a unit and the whole unit before it on the same leg.
+/// What is missing between a unit and the previous complete unit on the same leg.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Gap {
-    /// It is the leg's first.
+    /// The unit is the first on its leg.
     First,
-    /// Nothing.
+    /// Nothing is missing.
     None,
-    /// So many packets, come or not, that are in no whole unit.
+    /// This many packets were lost or belonged to incomplete units.
     Lost(u64),
-    /// Units dropped from a full buffer; sequence numbers go on.
+    /// Units were dropped because the buffer was full. The sequence numbering continues.
     Dropped,
-    /// The sequence numbers started anew.
+    /// The sequence numbers restarted.
     Restart,
 }
 
@@ -112,16 +115,17 @@ pub(crate) enum Gap {
 pub(crate) struct Assembler {
     codec: Codec,
     max_unit_bytes: usize,
-    /// The last packet, extended.
+    /// The extended sequence number and timestamp of the last packet.
     last: Option<(i64, i64)>,
-    /// Its `last_seq`, `gap` and `received` are known at its end.
+    /// The unit being assembled. Its `last_seq`, `gap` and `received` are set when the unit ends.
     open: Option<Unit>,
-    /// `last` belonged to a unit that cannot become whole.
+    /// True if the last packet belonged to a unit that cannot be completed.
     skipping: bool,
-    /// The last packet of the last whole unit; `None` before the first and after a jump of unknown size.
+    /// The sequence number at which the last complete unit ended. `None` before the first unit and after a jump of
+    /// unknown size.
     whole_until: Option<i64>,
     began: bool,
-    /// The last packet of the last whole unit holds a part of a picture.
+    /// True if the last packet of the last complete unit contained slice data.
     ended_in_slice: bool,
     typical_packets: usize,
     lone_packets: u32,
@@ -152,7 +156,7 @@ impl Assembler {
         self.last
     }
 
-    /// Nothing is missing between the last whole unit and the last packet.
+    /// Returns whether nothing is missing between the last complete unit and the last packet.
     pub(crate) fn is_whole(&self) -> bool {
         match (&self.open, self.whole_until, self.last) {
             (Some(open), Some(until), _) => open.first_seq == until + 1,
@@ -161,8 +165,10 @@ impl Assembler {
         }
     }
 
-    /// Takes the next packet. `joining` is looked at for the first one of the leg. Calls `whole` for each unit that became whole: none, one, or two (the next
-    /// timestamp ends one unit and the packet's marker ends another). A packet that came before does nothing.
+    /// Adds the next packet, ignoring duplicates. `joining` is used only for the first packet of the leg.
+    ///
+    /// Calls `whole` for each completed unit. One packet can complete two units: its timestamp ends the previous unit
+    /// and its marker bit ends its own.
     #[inline]
     pub(crate) fn push(
         &mut self,
@@ -209,12 +215,13 @@ impl Assembler {
                 }
                 None if time != last_time => self.begin(seq, time, packet, UnitStart::Sure),
                 None if self.skipping => {}
-                // A picture ended, and another begins: the sender's clock went back.
+                // A new frame starts with the timestamp of the previous frame, so the sender's clock went back.
                 None if self.ended_in_slice && payload::unit_start(self.codec, &packet.payload) != UnitStart::No => {
                     self.begin(seq, time, packet, UnitStart::Sure);
                 }
                 None => {
-                    // The marker came too early, or many units share a timestamp, which is the same to us.
+                    // Either the marker bit came too early or several units share a timestamp. Both are handled the
+                    // same way.
                     habits.end = UnitEnd::NextTimestamp;
                     self.begin(seq, time, packet, UnitStart::Sure);
                 }
@@ -224,7 +231,7 @@ impl Assembler {
             if step < 0 {
                 self.whole_until = None;
             }
-            // With the old timestamp it is the tail of a unit whose middle is missing.
+            // An unchanged timestamp means that this packet is the tail of a unit whose middle was lost.
             let start =
                 if time == last_time { UnitStart::No } else { payload::unit_start(self.codec, &packet.payload) };
             self.begin(seq, time, packet, start);
@@ -279,7 +286,8 @@ impl Assembler {
         whole(Unit { last_seq, keyframe, gap, received: now, ..open });
     }
 
-    /// Whether the unit's first packet is its first, as far as the sender's habits tell; learns them.
+    /// Returns whether the unit's start was received, judging by how the sender has started earlier units. Also updates
+    /// the hints.
     fn starts_whole(&self, open: &Unit, habits: &mut Habits) -> bool {
         if self.codec == Codec::Other {
             habits.several |= open.packets.len() > 1;
@@ -301,7 +309,7 @@ impl Assembler {
         !open.keyframe || habits.first_starts[class] & bit != 0 || payload::leads_keyframe(self.codec, nal_type)
     }
 
-    /// Learns that units of [`Codec::Other`] are single packets without markers.
+    /// Detects [`Codec::Other`] tracks whose units are single packets without marker bits.
     fn observe_end(&mut self, open: &Unit, habits: &mut Habits) {
         if self.codec != Codec::Other || habits.end != UnitEnd::Marker {
             return;

@@ -1,4 +1,5 @@
-//! What a track has emitted lately, so that it is known again when another leg brings it.
+//! Records the units that a track emitted recently, so that the track recognizes them when another leg delivers them
+//! again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,16 +11,16 @@ use crate::types::{Codec, RtpPacket, StitchConfig};
 
 #[derive(Debug)]
 pub(crate) struct History {
-    /// Time and numbers are in output space.
+    /// The emitted units, with timestamps and sequence numbers in the output's numbering.
     entries: VecDeque<Mark>,
     /// Index of `entries[0]`, counting all units ever emitted on the track.
     first_index: u64,
-    /// Those of the last entries. They go once they are too old or too much is kept; then only the hash is left, if anybody
-    /// asked for it before.
+    /// The packets of the newest entries. They are discarded when they exceed the age or size limit. After that, an
+    /// entry has a hash only if the hash was already computed.
     packets: VecDeque<Arc<Vec<RtpPacket>>>,
     retained_bytes: usize,
-    /// Index of the last unit that came from a leg with a numbering of its own. A leg that has not met that unit or a
-    /// later one cannot compare its numbers with the output's.
+    /// The index of the last unit taken from a leg with its own numbering. Another leg's sequence numbers are
+    /// comparable with the output's only after that leg has matched this unit or a later one.
     renumbered: Option<u64>,
     capacity: usize,
     retained: Duration,
@@ -58,7 +59,7 @@ impl History {
         self.packets.push_back(packets);
         self.retained_bytes += emitted.len;
         while let Some(oldest) = self.entries.get(self.entries.len() - self.packets.len()) {
-            // The last one stays: a leg that is opened next may begin with it, and it must be known again.
+            // The age is relative to the newest unit, so that unit never expires. A leg opened later may start with it.
             let old = emitted.received.saturating_sub(oldest.received) > self.retained;
             if !old && self.retained_bytes <= self.max_retained_bytes && self.packets.len() <= self.capacity {
                 break;
@@ -72,7 +73,7 @@ impl History {
         }
     }
 
-    /// The unit emitted last came from a leg that makes other packets than the legs before it.
+    /// Records that the last emitted unit came from a leg that is packetized differently from earlier legs.
     pub(crate) fn mark_renumbered(&mut self) {
         self.renumbered = self.next_index().checked_sub(1);
     }
@@ -89,7 +90,8 @@ impl History {
         self.entries.iter()
     }
 
-    /// Forgets the units, not their count: what follows has no known relation to them.
+    /// Discards all entries but keeps the index counting. Used when the following units have no known relation to the
+    /// earlier ones.
     pub(crate) fn forget(&mut self) {
         self.first_index = self.next_index();
         self.packets.clear();
@@ -98,8 +100,8 @@ impl History {
         self.entries.clear();
     }
 
-    /// The newest unit that is looked for among those emitted after index `after` (all, with `None`). Looks first where a
-    /// leg that goes on without loss will be.
+    /// Returns the index of the newest unit after index `after` that satisfies `is`. `None` searches all units. The
+    /// position directly after `after` is checked first, because a leg without loss matches there.
     pub(crate) fn find(&self, after: Option<u64>, is: impl Fn(u64, &Mark) -> bool) -> Option<u64> {
         let start = after.map_or(0, |index| index + 1);
         let is = |index: u64| self.get(index).is_some_and(|entry| is(index, entry));
@@ -109,7 +111,8 @@ impl History {
         (start.max(self.first_index)..self.next_index()).rev().find(|index| is(*index))
     }
 
-    /// Oldest first, from the first unit received at `since` or later; with their hashes, as far as these can still be taken.
+    /// Returns the units received at or after `since`, oldest first. Computes the hashes of units whose packets are
+    /// still retained.
     pub(crate) fn since(&mut self, since: Duration, codec: Codec) -> Vec<Mark> {
         let skipped = self.entries.partition_point(|entry| entry.received < since);
         for (entry, packets) in self.entries.range_mut(skipped..).rev().zip(self.packets.iter().rev()) {

@@ -1,4 +1,5 @@
-//! One leg's part in one track: its whole units that were not emitted yet, and where they belong.
+//! The state of one track on one leg: the complete units that have not been emitted yet, and their alignment with the
+//! output.
 //!
 //! ```text
 //!              proof, or same numbers         its unit emitted, or met in the history
@@ -27,22 +28,23 @@ pub(crate) enum LegState {
 pub(crate) struct LegTrack {
     pub(crate) key: LegKey,
     pub(crate) place: LegState,
-    /// The connection is gone; kept as long as it holds units that may be needed.
+    /// True once the connection has closed. The leg is kept while it still has units that may be needed.
     pub(crate) closed: bool,
     pub(crate) assembler: Assembler,
-    /// Whole units in decode order, none of them emitted yet as far as alignment can tell.
+    /// Complete units in decode order that, as far as alignment shows, have not been emitted yet.
     pub(crate) queue: VecDeque<Unit>,
     queue_cost: usize,
-    /// Index in the history of the newest emitted unit that this leg also brought, or brought alone. The front of the
-    /// queue is the unit after it.
+    /// The history index of the newest emitted unit that this leg delivered. The front of the queue is the leg's next
+    /// unit.
     pub(crate) met: Option<u64>,
-    /// Index of the newest emitted unit when the leg was placed by units that wait on others, whose numbers held then.
+    /// The newest history index at the time this leg was aligned against units queued on other legs. Set only if those
+    /// legs' sequence numbers were comparable with the output's.
     pub(crate) placed: Option<u64>,
-    /// When the first unit came that waits for alignment.
+    /// The arrival time of the first unit that is waiting for alignment.
     pub(crate) searching_since: Option<Duration>,
-    /// The last packet, or the opening.
+    /// The time of the last packet, or the time the leg was opened if no packet has arrived.
     pub(crate) active: Duration,
-    /// What came before its first unit in the output, if that followed none it knew.
+    /// The discontinuity, if any, that was emitted before this leg's first unit.
     pub(crate) entry: Option<DiscontinuityKind>,
 }
 
@@ -63,7 +65,7 @@ impl LegTrack {
         }
     }
 
-    /// Takes a packet; the number of units that became whole by it.
+    /// Adds a packet and returns the number of units that it completed.
     #[inline]
     pub(crate) fn push(&mut self, now: Duration, packet: RtpPacket, joining: Joining, habits: &mut Habits) -> usize {
         self.active = now;
@@ -83,7 +85,7 @@ impl LegTrack {
         }
     }
 
-    /// The next unit and the offsets that place it.
+    /// Returns the next queued unit and the leg's offsets, or `None` if the queue is empty or the leg is not aligned.
     pub(crate) fn front(&self) -> Option<(&Unit, Offsets)> {
         Some((self.queue.front()?, self.offsets()?))
     }
@@ -99,7 +101,7 @@ impl LegTrack {
         self.clear();
     }
 
-    /// The search begins anew, when the output that it was aligned or compared to ended.
+    /// Restarts alignment. Called when the output that this leg was compared with has ended.
     pub(crate) fn search_again(&mut self) {
         self.place = LegState::Searching;
         self.searching_since = None;
@@ -112,7 +114,7 @@ impl LegTrack {
         self.queue_cost = 0;
     }
 
-    /// Keeps the buffer within its bound, dropping the oldest units; says how many.
+    /// Drops the oldest units until the queue is within its limits, and returns how many were dropped.
     pub(crate) fn bound(&mut self, max_cost: usize, max_units: usize) -> u64 {
         let mut dropped = 0;
         while (self.queue_cost > max_cost || self.queue.len() > max_units) && self.pop().is_some() {
@@ -130,8 +132,8 @@ impl LegTrack {
         self.drop_emitted(history, self.queue.len(), counters);
     }
 
-    /// Drops what the history holds, looking at the `newest` units, and what lies before that, and notes where the rest
-    /// goes on.
+    /// Looks up the last `newest` queued units in the history. If one was already emitted, drops it and all units
+    /// before it, and records the match.
     pub(crate) fn drop_emitted(&mut self, history: &History, newest: usize, counters: &mut Counters) {
         let oldest = self.queue.len().saturating_sub(newest);
         self.take_hashes(oldest);
@@ -149,7 +151,7 @@ impl LegTrack {
         self.meet(index, history, counters);
     }
 
-    /// Called when another leg's unit was emitted: drops it here, with all before it.
+    /// Drops this leg's copy of the unit that another leg just supplied, along with all units before it.
     pub(crate) fn drop_just_emitted(&mut self, history: &History, counters: &mut Counters) {
         let (Some(offsets), Some(emitted)) = (self.offsets(), history.last()) else { return };
         let Some(first) = self.queue.iter().position(|unit| unit.time + offsets.time == emitted.time) else { return };
@@ -162,8 +164,8 @@ impl LegTrack {
         self.meet(index, history, counters);
     }
 
-    /// `unit` of this leg is the emitted unit at `index`. The time alone does not say so, since a clock that goes back gives
-    /// it to two units: their content has to agree, or else, where it is known no more, their numbers.
+    /// Returns whether `unit` is the emitted unit at `index`. Timestamps repeat when a clock goes back, so the content
+    /// must also match. If the content is no longer known, the sequence numbers are compared instead.
     fn is_same(&self, unit: &Unit, index: u64, emitted: &Mark, history: &History) -> bool {
         let Some(offsets) = self.offsets() else { return false };
         if unit.time + offsets.time != emitted.time {
@@ -171,7 +173,7 @@ impl LegTrack {
         }
         match (unit.hash, emitted.hash) {
             (Some(ours), Some(theirs)) => ours == theirs,
-            // Some packets in common: relays may make more of them.
+            // Overlapping ranges are enough, because a relay may split packets.
             _ if self.numbers_hold(history) && history.renumbered().is_none_or(|last| last <= index) => {
                 unit.first_seq + offsets.seq <= emitted.last_seq && emitted.first_seq <= unit.last_seq + offsets.seq
             }
@@ -179,7 +181,7 @@ impl LegTrack {
         }
     }
 
-    /// Of the units that wait, from the one at `from`.
+    /// Computes the content hashes of the queued units from position `from` onwards.
     fn take_hashes(&mut self, from: usize) {
         let codec = self.assembler.codec();
         for unit in self.queue.range_mut(from..) {
@@ -187,7 +189,8 @@ impl LegTrack {
         }
     }
 
-    /// The front of the queue is the emitted unit at `index`: it is dropped, and the sequence offset read off it again.
+    /// Drops the front of the queue, which matches the emitted unit at `index`, and updates the sequence offset from
+    /// that match.
     fn meet(&mut self, index: u64, history: &History, counters: &mut Counters) {
         let Some(unit) = self.pop() else { return };
         counters.duplicates_dropped += 1;
@@ -199,25 +202,26 @@ impl LegTrack {
         }
     }
 
-    /// Its numbers, with the offset, can be compared with those of the output's end.
+    /// Returns whether this leg's sequence numbers, after applying the offset, are comparable with those at the end of
+    /// the output.
     pub(crate) fn numbers_hold(&self, history: &History) -> bool {
         self.offsets().is_some_and(|offsets| offsets.seq_steady) && self.met.max(self.placed) >= history.renumbered()
     }
 
-    /// The front of the queue follows what was emitted last, with nothing between.
+    /// Returns whether the front of the queue directly follows the last emitted unit.
     #[inline]
     pub(crate) fn goes_on_from(&self, history: &History) -> bool {
         let Some((front, offsets)) = self.front() else { return false };
         if front.gap == Gap::None && self.met.is_some() && self.met == history.next_index().checked_sub(1) {
             return true;
         }
-        // Without having met that unit: the numbers are as good, where they can be trusted.
+        // The leg has not matched the last emitted unit, but comparable sequence numbers are equally good evidence.
         front.gap != Gap::Restart
             && self.numbers_hold(history)
             && history.last().is_some_and(|last| last.last_seq + 1 == front.first_seq + offsets.seq)
     }
 
-    /// Packets that lie between what was emitted last and the front of the queue, when the numbers tell.
+    /// Returns the number of packets between the last emitted unit and the front of the queue, if it can be determined.
     pub(crate) fn lost_before_front(&self, history: &History) -> Option<u64> {
         let (front, offsets) = self.front()?;
         match front.gap {
@@ -230,8 +234,8 @@ impl LegTrack {
         }
     }
 
-    /// The numbers show that the front of the queue lies before what was emitted last, or in it. So must the time, since
-    /// dropping a unit by mistake would be a silent loss.
+    /// Returns whether the front of the queue is no newer than the last emitted unit. Both the sequence numbers and the
+    /// timestamp must agree, because dropping a unit by mistake would be an unreported loss.
     pub(crate) fn front_is_late(&self, history: &History) -> bool {
         let (Some((front, offsets)), Some(last)) = (self.front(), history.last()) else { return false };
         front.gap != Gap::Restart
@@ -240,12 +244,13 @@ impl LegTrack {
             && front.time + offsets.time <= last.time
     }
 
-    /// Its next unit follows the last emitted one or comes again: nothing after that unit is missing here.
+    /// Returns whether this leg alone can deliver everything after the last emitted unit.
     pub(crate) fn covers(&self) -> bool {
         self.offsets().is_some() && self.met.is_some() && self.queue.is_empty() && self.assembler.is_whole()
     }
 
-    /// The waiting units for [`alignment::search`](crate::alignment::search), in output space where the leg is aligned.
+    /// Returns the queued units for [`alignment::search`](crate::alignment::search). If the leg is aligned, they use
+    /// the output's numbering.
     pub(crate) fn marks(&mut self, codec: Codec) -> impl Iterator<Item = Mark> {
         let offsets = self.offsets().unwrap_or(Offsets::SAME);
         self.queue.iter_mut().map(move |unit| Mark {

@@ -1,26 +1,28 @@
-//! The stitch: one stream out of several legs, every frame once, in order, none missing. Pure.
+//! Merges several RTSP connections to one source into a single stream that contains every frame exactly once and in
+//! order. The worker library uses this crate to move between nodes without losing frames.
 //!
-//! A *leg* is one RTSP connection to one relay of a source. A worker that must leave a node opens a leg to another while
-//! the first still runs, gives the packets of both to a [`Stitch`], and closes the first when told that the second
-//! *covers* everything that is still to come:
+//! A *leg* is one RTSP connection to one relay of a source. A worker that must leave a node opens a second leg to
+//! another node and feeds the packets of both legs to a [`Stitch`]. The worker closes the first leg when the stitch
+//! reports that the second leg *covers* all remaining frames:
 //!
 //! ```text
 //!   leg A   ... 41 42 43 44 45 46 x (closed)             frames, as the legs bring them
 //!   leg B            .. 42 43 44 45 46 47 48 49 ...      behind A by its skew, joined in mid-frame
-//!                          ^ B stands at 42: Covered
+//!                          ^ B is aligned at 42: Covered
 //!   output  ... 41 42 43 44 45 46      47 48 49 ...      paused by the skew, nothing else
 //! ```
 //!
-//! How it does that, per track, since each has a sequence space of its own:
+//! Each track has its own sequence numbers, so the stitch runs these steps per track:
 //!
-//! 1. Packets of a leg are grouped into **access units**, all packets with one timestamp. Connections are TCP, so a jump
-//!    in the sequence numbers is a loss on that leg; a unit with a hole never comes out.
-//! 2. A new leg's **place** is found from units equal in number, time and content to what was emitted (in output's numbers
-//!    or, where a camera was pulled anew, in another leg's), or, where a relay renumbers, from a run of equal pictures
-//!    with equal spacing that fits one place only.
-//! 3. The leg that holds the last emitted unit, **followed without a gap** by another, gives the next one. Decode order is
-//!    the order on a leg; a timestamp is a name (with B-frames it runs backwards), and not a unique one (clocks go back).
-//! 4. When every leg is past a hole at the same place, the **loss is declared**, to the packet.
+//! 1. It groups the packets of a leg into **access units** (all packets with one timestamp). Legs use TCP, so a jump in
+//!    sequence numbers means loss on that leg. Incomplete units are never emitted.
+//! 2. It **aligns** a new leg with the output by finding a unit with the same sequence numbers, timestamp and content.
+//!    If a relay renumbers packets, it looks for a run of identical, equally spaced frames that matches at only one
+//!    position.
+//! 3. It takes the next unit from a leg on which that unit directly follows the last emitted unit. Decode order is
+//!    arrival order on a leg. Timestamps cannot order units, because they run backwards with B-frames and repeat when a
+//!    camera's clock is set back.
+//! 4. If every leg has the same gap, it **declares a loss** and reports the number of missing packets.
 //!
 //! ```text
 //!                   .-----------.  place proven   .---------.  its unit emitted, by it   .--------.
@@ -51,17 +53,18 @@
 //! }
 //! ```
 //!
-//! Architecture invariant: no clock, no socket, no task. `now` is an argument; [`Stitch::tick`] lets time pass. Payloads
-//! are never copied nor read beyond their first bytes while one leg is open. Memory is bounded by [`StitchConfig`], and
-//! no input is an error.
+//! This crate uses no clock, socket or task. The caller passes `now` and calls [`Stitch::tick`] to apply timeouts.
+//! While only one leg is open, payloads are not copied and only their first bytes are read. [`StitchConfig`] bounds
+//! memory use, and no input causes an error.
 //!
-//! What is not known: a leg that renumbers packets *and* lost some may make the stitch announce a gap of unknown size
-//! where nothing is missing. The reverse, a loss not announced, is left in three cases: a leg placed by less than the
-//! full run of content when the older ones are dead, in a scene that repeats itself; a relay that splits a packet for the
-//! first time in the very unit that another leg lost; and a picture that is sent again, bit for bit, under the same
-//! timestamp, since the clock goes back, while a leg joins.
+//! # Limitations
+//! If a leg both renumbers and loses packets, the stitch may report a gap of unknown size although nothing is missing.
+//! A loss can go unreported in three cases:
+//!
+//! - The older legs are dead, the new leg is aligned on less than a full run of frames, and the scene repeats.
+//! - A relay splits a packet for the first time in the same unit that another leg lost.
+//! - While a leg joins, the camera's clock goes back and it sends an identical frame with the same timestamp.
 
-// In reading order.
 mod stitch;
 
 mod track;

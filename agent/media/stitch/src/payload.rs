@@ -1,35 +1,36 @@
-//! RTP payloads of H.264 (RFC 6184) and H.265 (RFC 7798), read without copying: where NAL units begin and end, whether a
-//! packet starts an access unit, whether a unit holds a keyframe, what its pictures hash to.
+//! Parses H.264 (RFC 6184) and H.265 (RFC 7798) RTP payloads without copying. It finds NAL unit boundaries, access unit
+//! starts and keyframes, and computes content hashes.
 //!
-//! Every byte comes from the network. A payload that no RFC explains is passed over as opaque, never an error: it is
-//! forwarded as it came, and only counts for hashes.
+//! All input comes from the network. An unrecognized payload is not an error: it is treated as opaque, forwarded
+//! unchanged and used only for hashing.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::types::{Codec, RtpPacket};
 
-/// How sure the first packet makes it that nothing of its access unit lies before it.
+/// How certain it is that a packet starts an access unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum UnitStart {
-    /// In the middle of a unit, as far as the payload tells.
+    /// The payload appears to come from the middle of a unit.
     No,
-    /// A first slice, or parameter sets: a unit can start so, but an SEI or a parameter set may be missing before it.
+    /// The payload is a first slice or a parameter set. It can start a unit, but a preceding SEI or parameter set may
+    /// have been lost.
     Likely,
-    /// An access unit delimiter, or a boundary seen in the packets before.
+    /// The payload is an access unit delimiter, or the preceding packets showed a unit boundary.
     Sure,
 }
 
-/// NAL units of an access unit, in pieces: fragmentation gives one NAL unit in several `data` calls.
+/// Receives the NAL units of an access unit. A fragmented NAL unit arrives in several `data` calls.
 trait NalSink {
     /// A NAL unit begins; `header` is its whole NAL unit header (one byte for H.264, two for H.265).
     fn begin(&mut self, header: &[u8]);
     fn data(&mut self, piece: &[u8]);
-    /// A payload that is no NAL unit.
+    /// Receives a payload that is not a NAL unit.
     fn opaque(&mut self, payload: &[u8]);
 }
 
-/// A NAL unit type as the rest of this file needs it.
+/// Extracts the NAL unit type from the first header byte.
 fn nal_type(codec: Codec, header: u8) -> u8 {
     match codec {
         Codec::H264 => header & 0x1f,
@@ -60,13 +61,14 @@ fn is_key(codec: Codec, nal_type: u8) -> bool {
     }
 }
 
-/// What one payload is, after its first bytes.
+/// The structure of an RTP payload (RFC 6184 section 5.2, RFC 7798 section 4.4).
 enum Form<'a> {
     /// The payload is one NAL unit.
     Single,
     /// Length-prefixed NAL units (STAP-A, AP).
     Aggregate(&'a [u8]),
-    /// A piece of one (FU-A, FU): its header as it was before fragmentation, whether it is the first piece, the bytes.
+    /// A fragment of a NAL unit (FU-A, FU). `header` is the reconstructed NAL unit header, and `first` is the start
+    /// bit.
     Fragment {
         header: [u8; 2],
         first: bool,
@@ -97,7 +99,7 @@ fn form(codec: Codec, payload: &[u8]) -> Form<'_> {
     }
 }
 
-/// The NAL units of an aggregate; stops at the first length that does not fit.
+/// Iterates over the NAL units of an aggregation packet. Stops at the first length that exceeds the payload.
 fn aggregated(mut units: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (length, rest) = units.split_first_chunk::<2>()?;
@@ -109,7 +111,7 @@ fn aggregated(mut units: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 fn walk(codec: Codec, packets: &[RtpPacket], sink: &mut impl NalSink) {
     let header_len = header_len(codec);
-    // A fragment is only added to the NAL unit that its predecessors began.
+    // A continuation fragment is accepted only directly after another fragment.
     let mut in_fragment = false;
     for packet in packets {
         let payload = &packet.payload[..];
@@ -156,9 +158,10 @@ pub(crate) fn unit_start(codec: Codec, payload: &[u8]) -> UnitStart {
     }
 }
 
-/// H.264 section 7.4.1.2.3 and H.265 section 7.4.2.4.4: which NAL units can be the first of an access unit. The first
-/// bit of a slice header tells: `first_mb_in_slice` is ue(v), whose zero is a single 1; in H.265 it is
-/// `first_slice_segment_in_pic_flag`.
+/// Classifies whether a NAL unit can start an access unit (H.264 section 7.4.1.2.3, H.265 section 7.4.2.4.4).
+///
+/// The first bit of a slice header identifies the first slice. In H.264, `first_mb_in_slice` is ue(v), which encodes
+/// zero as a single 1 bit. In H.265, the bit is `first_slice_segment_in_pic_flag`.
 fn nal_start(codec: Codec, nal: &[u8]) -> UnitStart {
     let Some(header) = nal.first() else { return UnitStart::No };
     let first_slice = nal.get(header_len(codec)).is_some_and(|byte| byte & 0x80 != 0);
@@ -170,7 +173,8 @@ fn nal_start(codec: Codec, nal: &[u8]) -> UnitStart {
     }
 }
 
-/// Type of the NAL unit that the payload begins, or goes on with; below 64, and 0 where there is none.
+/// Returns the type of the first NAL unit or fragment in the payload, or 0 if there is none. The result is always below
+/// 64.
 pub(crate) fn first_nal_type(codec: Codec, payload: &[u8]) -> u8 {
     match form(codec, payload) {
         Form::Single => nal_type(codec, payload[0]),
@@ -182,7 +186,7 @@ pub(crate) fn first_nal_type(codec: Codec, payload: &[u8]) -> u8 {
     }
 }
 
-/// Whether this payload holds a NAL unit, or a part of one, of a type that `is` what is looked for.
+/// Returns whether the payload contains a NAL unit or fragment whose type satisfies `is`.
 fn holds(codec: Codec, payload: &[u8], is: impl Fn(Codec, u8) -> bool) -> bool {
     let is = |header: &u8| is(codec, nal_type(codec, *header));
     match form(codec, payload) {
@@ -193,12 +197,12 @@ fn holds(codec: Codec, payload: &[u8], is: impl Fn(Codec, u8) -> bool) -> bool {
     }
 }
 
-/// Whether this payload holds a part of a picture; never of [`Codec::Other`].
+/// Returns whether the payload contains slice data. Always false for [`Codec::Other`].
 pub fn is_slice(codec: Codec, payload: &[u8]) -> bool {
     holds(codec, payload, is_vcl)
 }
 
-/// Whether senders put nothing, but perhaps a delimiter, before a NAL unit of this type in a keyframe.
+/// Returns whether this NAL unit type normally comes first in a keyframe, ignoring an optional access unit delimiter.
 pub(crate) fn leads_keyframe(codec: Codec, nal_type: u8) -> bool {
     match codec {
         Codec::H264 => matches!(nal_type, 7 | 9),
@@ -207,13 +211,13 @@ pub(crate) fn leads_keyframe(codec: Codec, nal_type: u8) -> bool {
     }
 }
 
-/// Whether this payload holds a part of a keyframe.
+/// Returns whether the payload contains part of a keyframe.
 pub(crate) fn is_keyframe(codec: Codec, payload: &[u8]) -> bool {
     codec == Codec::Other || holds(codec, payload, is_key)
 }
 
-/// Whether decoding can begin with this access unit though it holds no keyframe: some cameras send none, or one at their start, and
-/// say so by an SEI message (a recovery point, in annex D of H.264 and of H.265).
+/// Returns whether the access unit has a recovery point SEI message (Annex D of H.264 and H.265). Some cameras send no
+/// keyframes, or only one at startup, and use this message to mark where decoding can begin.
 pub(crate) fn is_recovery_point(codec: Codec, packets: &[RtpPacket]) -> bool {
     let says_so = |nal: &[u8]| {
         let is_sei = match (codec, nal.first()) {
@@ -223,7 +227,7 @@ pub(crate) fn is_recovery_point(codec: Codec, packets: &[RtpPacket]) -> bool {
         };
         is_sei && nal.get(header_len(codec)..).is_some_and(has_recovery_point)
     };
-    // It comes before the picture.
+    // SEI messages precede the slices, so the search stops at the first slice.
     for payload in packets.iter().map(|packet| &packet.payload[..]) {
         let found = match form(codec, payload) {
             Form::Single => says_so(payload),
@@ -237,12 +241,12 @@ pub(crate) fn is_recovery_point(codec: Codec, packets: &[RtpPacket]) -> bool {
     false
 }
 
-/// Of the messages in an SEI NAL unit (H.264 section 7.3.2.3.1).
+/// Returns whether the messages of an SEI NAL unit include a recovery point (H.264 section 7.3.2.3.1).
 fn has_recovery_point(messages: &[u8]) -> bool {
     const RECOVERY_POINT: usize = 6;
     let mut zeros = 0;
     let mut bytes = messages.iter().copied().filter(|byte| {
-        // After two zeros a 3 only keeps start codes away.
+        // A 3 after two zeros is an emulation prevention byte.
         let is_data = zeros < 2 || *byte != 3;
         zeros = if *byte == 0 { zeros + 1 } else { 0 };
         is_data
@@ -290,10 +294,10 @@ pub fn annex_b(codec: Codec, packets: &[RtpPacket]) -> Bytes {
     writer.0.freeze()
 }
 
-/// Hash of the pictures in the packets of one access unit: see
-/// [`AccessUnit::content_hash`](crate::AccessUnit::content_hash).
+/// Hashes the video content of one access unit. See [`AccessUnit::content_hash`](crate::AccessUnit::content_hash).
 pub fn content_hash(codec: Codec, packets: &[RtpPacket]) -> u64 {
-    /// Hashes the NAL units that `vcl_only` lets through, each with its length, so that a boundary counts.
+    /// Hashes NAL units, or only VCL NAL units if `vcl_only` is set. Lengths are included so that boundaries affect the
+    /// hash.
     struct Hasher {
         codec: Codec,
         vcl_only: bool,

@@ -1,4 +1,4 @@
-//! The machine as its owner sees it: legs come and go, packets go in, units come out.
+//! The public interface of the stitch. The caller opens and closes legs, pushes packets and polls for access units.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -6,20 +6,20 @@ use std::time::Duration;
 use crate::track::Track;
 use crate::types::{Counters, DiscontinuityKind, LegKey, Output, RtpPacket, StitchConfig, TrackConfig, TrackId};
 
-/// One stream out of several legs. See the crate's docs.
+/// Merges several legs into one stream. See the crate documentation.
 ///
-/// Everything is bounded by its [`StitchConfig`], times the number of open legs; the owner polls until `None` after each
-/// call that takes `now`, or the outputs pile up. `now` is a monotonic clock from any fixed origin.
+/// Memory use is bounded by [`StitchConfig`] for each open leg. After every call that takes `now`, call
+/// [`poll`](Self::poll) until it returns `None`, or outputs accumulate. `now` is monotonic time from any fixed origin.
 #[derive(Debug)]
 pub struct Stitch {
     tracks: Vec<Track>,
-    /// Open legs that are not the first and were not said to be covered.
+    /// Open legs, other than the first leg, for which [`Output::Covered`] has not been emitted yet.
     uncovered: Vec<LegKey>,
     next_leg: u32,
     sink: Sink,
 }
 
-/// Where tracks put what they have to say.
+/// Collects the outputs and counters of all tracks.
 #[derive(Debug, Default)]
 pub(crate) struct Sink {
     pub(crate) outputs: VecDeque<Output>,
@@ -27,14 +27,15 @@ pub(crate) struct Sink {
 }
 
 impl Stitch {
-    /// `tracks` in the order of [`TrackId`]. All legs must have these tracks.
+    /// Creates a stitch. A [`TrackId`] is an index into `tracks`, and every leg must have the same tracks.
     pub fn new(tracks: Vec<TrackConfig>, config: StitchConfig) -> Self {
         let tracks = tracks.iter().enumerate().map(|(index, track)| Track::new(TrackId(index), *track, config));
         Self { tracks: tracks.collect(), uncovered: Vec::new(), next_leg: 0, sink: Sink::default() }
     }
 
-    /// A new connection, to be called when it starts to play. The first unit that any leg brings on a track defines that
-    /// track's output space: the first leg's, as a rule.
+    /// Registers a new connection. Call this when the connection starts playing.
+    ///
+    /// The first unit that any leg delivers on a track defines that track's output numbering.
     pub fn open_leg(&mut self, now: Duration) -> LegKey {
         let key = LegKey(self.next_leg);
         self.uncovered.extend((self.next_leg > 0).then_some(key));
@@ -45,7 +46,7 @@ impl Stitch {
         key
     }
 
-    /// The next packet of a leg, in the order in which the connection gave it. One of an unknown leg or track does nothing.
+    /// Adds the next packet of a leg, in arrival order. Packets for an unknown leg or track are ignored.
     #[inline]
     pub fn push(&mut self, now: Duration, leg: LegKey, track: TrackId, packet: RtpPacket) {
         if let Some(track) = self.tracks.get_mut(track.0) {
@@ -56,7 +57,7 @@ impl Stitch {
         }
     }
 
-    /// The connection ended, or was closed by us. What it brought before stays of use; an unknown key does nothing.
+    /// Marks a leg as closed. Units that the leg has already delivered can still be emitted. An unknown key is ignored.
     pub fn close_leg(&mut self, now: Duration, leg: LegKey) {
         self.uncovered.retain(|key| *key != leg);
         for track in &mut self.tracks {
@@ -65,7 +66,7 @@ impl Stitch {
         self.say_covered(now);
     }
 
-    /// Applies the time rules: call some ten times a second, whether packets come or not.
+    /// Applies timeouts. Call this about ten times per second, whether or not packets arrive.
     pub fn tick(&mut self, now: Duration) {
         for track in &mut self.tracks {
             track.advance(now, &mut self.sink);
@@ -73,7 +74,7 @@ impl Stitch {
         self.say_covered(now);
     }
 
-    /// What comes next, until `None`.
+    /// Returns the next output, or `None` if no output is ready.
     pub fn poll(&mut self) -> Option<Output> {
         self.sink.outputs.pop_front()
     }

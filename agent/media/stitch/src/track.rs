@@ -1,9 +1,8 @@
-//! One track: decides which leg's unit comes next.
+//! Decides, for one track, which leg supplies the next access unit.
 //!
-//! A leg *offers* its front unit when nothing lies between the unit emitted last and that one. If any leg offers, its
-//! unit is emitted. If none does, and a leg is already past a gap, the others are waited for as long as they may still
-//! bring what is missing; then the loss is declared and the earliest unit taken. Decode order is the order within a leg;
-//! timestamps name units and never order them.
+//! If a leg's front unit directly follows the last emitted unit, the track emits it. If no leg has that unit and one
+//! leg is already past the gap, the track waits for the other legs. When the wait ends, it declares a loss and emits
+//! the earliest queued unit. Decode order is arrival order within a leg, because timestamps are not monotonic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +17,7 @@ use crate::types::{
 };
 use crate::unevenness::unevenness;
 
-/// The packets of one unit come within this time, as long as they come at all.
+/// The maximum time that the packets of one access unit take to arrive.
 const LONGEST_UNIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -57,7 +56,8 @@ impl Track {
         }
     }
 
-    /// A new leg's first packet is unwrapped near the output's end, or else whatever came last.
+    /// Returns the context for a leg's first packet. The packet is unwrapped near the end of the output or, if nothing
+    /// was emitted yet, near another leg's last packet.
     fn joining(&self, at: usize, now: Duration) -> Joining {
         let near = match self.history.last() {
             Some(last) => Some((last.last_seq, last.time)),
@@ -85,13 +85,13 @@ impl Track {
         self.advance(now, sink);
     }
 
-    /// Nothing after the last emitted unit would be missing here with this leg alone.
+    /// Returns whether the leg `key` alone can deliver everything after the last emitted unit.
     pub(crate) fn covered_by(&self, key: LegKey, now: Duration) -> bool {
         let Some(leg) = self.legs.iter().find(|leg| leg.key == key) else { return false };
         if leg.covers() {
             return true;
         }
-        // A silent track: nothing waits here, and nobody brings anything.
+        // An idle track counts as covered: this leg has nothing queued, and no leg is receiving packets.
         let silent = |leg: &LegTrack| now.saturating_sub(leg.active) >= self.limits.silent_track;
         leg.queue.is_empty() && self.legs.iter().filter(|leg| !leg.closed).all(silent)
     }
@@ -100,7 +100,7 @@ impl Track {
         self.legs.iter().find(|leg| leg.key == key).and_then(|leg| leg.entry)
     }
 
-    /// Emits all that can be, and applies the time rules.
+    /// Applies timeouts and emits every unit that is ready.
     pub(crate) fn advance(&mut self, now: Duration, sink: &mut Sink) {
         while self.step(now, sink) {}
         if self.legs.iter().any(|leg| leg.closed) {
@@ -110,7 +110,7 @@ impl Track {
 
     fn step(&mut self, now: Duration, sink: &mut Sink) -> bool {
         if self.history.next_index() == 0 {
-            // Whoever is first defines output space.
+            // The first leg to deliver a unit defines the output's numbering.
             let Some(at) = self.legs.iter().position(|leg| !leg.queue.is_empty()) else { return false };
             self.legs[at].align(Offsets::SAME, &self.history, &mut sink.counters);
             self.emit(at, None, sink);
@@ -150,8 +150,8 @@ impl Track {
             let gap = Discontinuity { track: self.id, after, before: time, lost_packets, kind };
             sink.outputs.push_back(Output::Discontinuity(gap));
         }
-        // Where nothing is missing, output numbers go on, and the leg's offset is read off them again. The only leg's
-        // numbering is the output's.
+        // Without a gap, the output's sequence numbers continue and the leg's offset is recomputed from them. If only
+        // one leg remains, its numbering defines the output's.
         let first_seq = match (break_before, expected_seq) {
             (None, Some(expected)) => expected,
             _ => unit.first_seq + offsets.seq,
@@ -166,7 +166,7 @@ impl Track {
         let key = leg.key;
         let last_seq = first_seq + (unit.last_seq - unit.first_seq);
         let received = unit.received;
-        // Other legs bring it too, and know it by its content.
+        // Other legs will deliver this unit too, and need its hash to recognize it.
         let is_compared =
             self.legs.iter().enumerate().any(|(other, leg)| other != at && leg.place != LegState::Retired);
         let hash = is_compared.then(|| unit.hash(self.config.codec));
@@ -196,8 +196,8 @@ impl Track {
         }
     }
 
-    /// Looks for the place of a searching leg, in the output and in what aligned legs have waiting. What it cannot
-    /// prove it returns.
+    /// Tries to align a searching leg against the output and the units queued on aligned legs. Applies a proven
+    /// alignment, and returns the search result in every case.
     fn search(&mut self, at: usize, sink: &mut Sink) -> Search {
         let Some(oldest) = self.legs[at].queue.front().map(|unit| unit.received) else { return Search::Nothing };
         let codec = self.config.codec;
@@ -225,8 +225,8 @@ impl Track {
         found
     }
 
-    /// The offsets that a leg would have if its numbers were those of another one, for each other that has a place. The
-    /// two may have been unwrapped to different multiples of what numbers and timestamps wrap at.
+    /// For each other aligned leg, returns the offsets that leg `at` would have if both shared one numbering. The two
+    /// legs may have been unwrapped to different multiples of 2^16 (sequence numbers) and 2^32 (timestamps).
     fn numbered_as_another(&self, at: usize) -> Vec<Offsets> {
         let Some((seq, time)) = self.legs[at].assembler.last() else { return Vec::new() };
         let whole_turns = |from: i64, to: i64, turn: i64| (to - from + turn / 2).div_euclid(turn) * turn;
@@ -242,7 +242,8 @@ impl Track {
         same.filter(|offsets| *offsets != Offsets::SAME).collect()
     }
 
-    /// Places a leg that has units and found no proof, once the other legs bring nothing any more or the wait is over.
+    /// Adopts a leg that has units but no proven alignment, once the other legs have stopped or `alignment_wait` has
+    /// expired.
     fn adopt(&mut self, now: Duration, sink: &mut Sink) -> bool {
         for at in 0..self.legs.len() {
             let leg = &self.legs[at];
@@ -281,9 +282,9 @@ impl Track {
         self.switch_without_proof(at, now, others_ended, sink)
     }
 
-    /// Whether a leg's first unit is, by its numbers, what comes after the output's end: the sequence number is ahead by
-    /// no more than the time passed allows, and the timestamp agrees with the clock. For random starting values (RFC
-    /// 3550 section 5.1) both are so once in some million legs.
+    /// Returns whether the numbering of a leg's first unit plausibly continues the output. The sequence number must be
+    /// ahead by no more than the elapsed time allows, and the timestamp must agree with the clock. With random initial
+    /// values (RFC 3550 section 5.1), both hold by chance for one in several million legs.
     fn continues_numbers(&self, at: usize) -> bool {
         let (Some(front), Some(last)) = (self.legs[at].queue.front(), self.history.last()) else { return false };
         let clock = f64::from(self.config.clock_rate.max(1));
@@ -291,9 +292,9 @@ impl Track {
         let by_clock = front.received.as_secs_f64() - last.received.as_secs_f64();
         let ahead = front.first_seq - last.last_seq;
         let (pace, tolerance) = (self.packets_per_second(), self.tolerance());
-        // Half of the sequence numbers, where their order becomes a guess.
+        // Beyond half of the sequence number space, the order of two numbers is ambiguous.
         let most = (pace * (by_clock.max(0.0) + 2.0 * tolerance) + 64.0).min(f64::from(i16::MAX));
-        // On a busy machine the one document of some seconds may come seconds late.
+        // On a busy machine, a metadata document that is sent every few seconds can arrive seconds late.
         let late = (by_clock / 2.0).clamp(0.0, LATE_AT_MOST_S);
         (by_time - by_clock).abs() <= tolerance + late
             && (ahead > 1 || ahead == 1 && self.is_one_step(front.time - last.time))
@@ -303,29 +304,32 @@ impl Track {
             && self.history.find(None, |_, emitted| emitted.time == front.time).is_none()
     }
 
-    /// Whether pictures have been so far apart in time. Numbers alone do not show that none is missing: a camera that a balancer holds
-    /// has the same times at each node, and numbers that are a few apart where nodes split its packets.
+    /// Returns whether `ticks` is a plausible interval between consecutive frames.
+    ///
+    /// Consecutive sequence numbers do not prove that no frame is missing. A held camera has the same timestamps on
+    /// every node, but its sequence numbers differ slightly if nodes split its packets.
     fn is_one_step(&self, ticks: i64) -> bool {
         let pairs = self.history.iter().zip(self.history.iter().skip(1)).filter(|(_, next)| next.joined);
         let longest = pairs.map(|(unit, next)| (next.time - unit.time).abs()).max();
         self.config.codec == Codec::Other || longest.is_none_or(|longest| 2 * ticks <= 3 * longest)
     }
 
-    /// How far RTP time and the clock may differ over the time between two legs, in seconds.
+    /// Returns the allowed difference, in seconds, between elapsed RTP time and elapsed clock time across a switch of
+    /// legs.
     fn tolerance(&self) -> f64 {
         let frames = self.history.iter().map(|emitted| (emitted.time, emitted.received));
         NUMBERS_TOLERANCE_S + unevenness(frames, self.config.clock_rate).as_secs_f64()
     }
 
-    /// Over the history, for an estimate; a burst of twice as many is allowed for.
+    /// Returns twice the average packet rate of the history, to allow for bursts.
     fn packets_per_second(&self) -> f64 {
         let (Some(first), Some(last)) = (self.history.first(), self.history.last()) else { return 0.0 };
         let seconds = (last.received.saturating_sub(first.received)).as_secs_f64().max(0.5);
         2.0 * (last.last_seq - first.first_seq + 1) as f64 / seconds
     }
 
-    /// Goes over to a leg at a keyframe, and says that this is no proof. With another leg still running, only at a
-    /// keyframe that has just come, so that little is repeated or left out.
+    /// Switches to a leg at a keyframe and reports an unproven switch. If another leg is still running, the keyframe
+    /// must have just arrived, so that few frames are repeated or skipped.
     fn switch_without_proof(&mut self, at: usize, now: Duration, others_ended: bool, sink: &mut Sink) -> bool {
         let (Some((end, end_time)), key) =
             (self.history.last().map(|last| (last.received, last.time)), self.legs[at].key)
@@ -345,7 +349,7 @@ impl Track {
         let newest = self.history.iter().map(|emitted| emitted.time).fold(end_time, i64::max);
         let time = if same_time { 0 } else { newest + ((elapsed * clock) as i64).max(1) - front.time };
         for leg in self.legs.iter_mut().filter(|leg| leg.key != key) {
-            // An older one that had no place yet may bring the same as this one.
+            // An older leg that is not aligned yet may carry the same stream as this leg, so it keeps searching.
             if leg.key < key && leg.place != LegState::Searching { leg.retire() } else { leg.search_again() }
         }
         let leg = &mut self.legs[at];
@@ -355,7 +359,8 @@ impl Track {
         true
     }
 
-    /// No leg offers. If one is past a gap and none may still fill it, says so and goes on behind it.
+    /// Called when no leg has the next unit. If a leg is past the gap and no other leg can still fill the gap, reports
+    /// the loss and continues after it.
     fn declare_loss(&mut self, now: Duration, sink: &mut Sink) -> bool {
         let past = |leg: &LegTrack| leg.front().is_some();
         let Some(since) = self.legs.iter().filter_map(|leg| Some(leg.front()?.0.received)).min() else {
@@ -374,10 +379,11 @@ impl Track {
     }
 }
 
-/// Of [`Track::tolerance`], what every camera needs, in seconds: skew, jitter and the reordering of B-frames, with a wide margin.
+/// The fixed part of [`Track::tolerance`], in seconds. It covers skew, jitter and B-frame reordering with a wide
+/// margin.
 const NUMBERS_TOLERANCE_S: f64 = 2.0;
 
-/// Of tracks that say something now and then, such as metadata: half of the time between two units, and no more than this.
+/// Sparse tracks such as metadata may be late by half the interval between two units, up to this many seconds.
 const LATE_AT_MOST_S: f64 = 3.0;
 
 /// Whether `a`'s front unit belongs before `b`'s.

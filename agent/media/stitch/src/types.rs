@@ -1,4 +1,4 @@
-//! The values that go into the stitch and come out of it.
+//! The input, output and configuration types of the stitch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,22 +7,22 @@ use bytes::Bytes;
 
 use crate::payload;
 
-/// How a track's payloads are read.
+/// The payload format of a track.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Codec {
     /// RFC 6184, packetization modes 0 and 1.
     H264,
     /// RFC 7798, without DONL fields (`sprop-max-don-diff` is 0).
     H265,
-    /// Anything else: access units are told apart by timestamp and marker alone, and every one counts as a keyframe.
+    /// Any other format. Access units are delimited only by timestamp and marker bit, and each counts as a keyframe.
     Other,
 }
 
-/// One media of the session, in the order of its SDP.
+/// Describes one track of the session. Tracks are listed in SDP order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TrackConfig {
     pub codec: Codec,
-    /// Ticks of the RTP timestamp per second; 0 is taken as 1.
+    /// The RTP clock rate in ticks per second. 0 is treated as 1.
     pub clock_rate: u32,
 }
 
@@ -30,11 +30,11 @@ pub struct TrackConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TrackId(pub usize);
 
-/// Handle of a leg, given by [`Stitch::open_leg`](crate::Stitch::open_leg). Never used again for another leg.
+/// Identifies a leg. Returned by [`Stitch::open_leg`](crate::Stitch::open_leg) and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LegKey(pub(crate) u32);
 
-/// What the stitch needs of an RTP packet (RFC 3550 section 5.1).
+/// The fields of an RTP packet that the stitch uses (RFC 3550 section 5.1).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RtpPacket {
     pub sequence: u16,
@@ -43,29 +43,33 @@ pub struct RtpPacket {
     pub payload: Bytes,
 }
 
-/// Bounds in time and memory. Every default is meant for cameras of up to some 30 Mbit/s.
+/// Time and memory limits. The defaults suit cameras of up to about 30 Mbit/s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StitchConfig {
-    /// Emitted access units remembered per track, to recognise them on another leg. At 25 fps 1024 are 41 s.
+    /// The number of emitted access units remembered per track in order to recognize them on another leg. 1024 units
+    /// are 41 s at 25 fps.
     pub history: usize,
-    /// How long the payloads of emitted units are kept while one leg is open. Needed only to align a leg in *another*
-    /// sequence space that begins with units emitted before it was opened, when the older leg is dead: rare, since a
-    /// crash takes longer to see than legs lie apart, and costly, since payloads cool the caches. With another leg open,
-    /// hashes are taken as units go out.
+    /// How long to keep the payloads of emitted units while only one leg is open.
+    ///
+    /// The payloads are needed only when the old leg has died and the new leg has different numbering and starts with
+    /// units that were already emitted. That is rare, because detecting a crash takes longer than the skew between
+    /// legs. Keeping payloads also costs CPU cache. While a second leg is open, units are hashed as they are emitted.
     pub retained: Duration,
-    /// Bytes of retained payloads per track.
+    /// The maximum size of retained payloads per track, in bytes.
     pub max_retained_bytes: usize,
-    /// Bytes of units and of the open unit that wait on one leg, per track; the oldest are dropped beyond it.
+    /// The maximum number of bytes queued per leg and track. The oldest units are dropped above this limit. It also
+    /// limits the size of a single unit.
     pub max_buffered_bytes: usize,
-    /// The largest skew between two legs that content is searched for.
+    /// The maximum difference in arrival time at which units on two legs can match.
     pub max_skew: Duration,
-    /// A track without packets for this long on the older legs needs no proof to be covered.
+    /// A track that receives no packets for this long counts as covered without proof of alignment.
     pub silent_track: Duration,
-    /// How long a leg's alignment is searched before the switch is made without proof, at a keyframe.
+    /// How long to search for a leg's alignment before switching to the leg at a keyframe without proof.
     pub alignment_wait: Duration,
-    /// How long a loss on one leg waits for another leg that may still bring the missing units.
+    /// How long to wait for another leg to deliver the units that one leg has lost.
     pub straggler_wait: Duration,
-    /// Equal content hashes in a row, with equal spacing, that prove an alignment between different spaces.
+    /// The number of consecutive, equally spaced matching content hashes that proves alignment between legs with
+    /// different numbering.
     pub min_run: usize,
 }
 
@@ -85,85 +89,89 @@ impl Default for StitchConfig {
     }
 }
 
-/// What [`Stitch::poll`](crate::Stitch::poll) gives.
+/// An item returned by [`Stitch::poll`](crate::Stitch::poll).
 #[derive(Clone, Debug)]
 pub enum Output {
     /// The next access unit of its track, in decode order.
     Unit(AccessUnit),
     /// Something is missing between the last unit of this track and the next.
     Discontinuity(Discontinuity),
-    /// Everything after the last emitted unit will come from `leg`, on every track: the legs opened before it can be
-    /// closed and nothing is missing. Said once for each leg but the first. `lossless` is false when a discontinuity
-    /// stands where a track first went over to this leg.
+    /// `leg` can deliver everything after the last emitted unit on every track, so older legs can be closed without
+    /// loss. Emitted once for each leg except the first. `lossless` is false if a track reported a discontinuity when
+    /// it switched to this leg.
     Covered { leg: LegKey, lossless: bool },
 }
 
-/// All packets of one picture (or audio frame): those with one RTP timestamp. As they came, from one leg.
+/// One video or audio frame: all packets with the same RTP timestamp, as received on one leg.
 #[derive(Clone, Debug)]
 pub struct AccessUnit {
     pub track: TrackId,
-    /// Extended RTP timestamp in output space (that of the first leg, unwrapped), in ticks of the track's clock. Unique
-    /// on its track unless the camera's clock goes back, or its sender sets the marker too early: that cuts one unit in two, after
-    /// which the track trusts no marker. With B-frames it runs backwards, since units come in decode order.
+    /// The extended RTP timestamp in ticks of the track's clock, on the first leg's unwrapped timeline. Units arrive in
+    /// decode order, so timestamps can run backwards with B-frames.
+    ///
+    /// A timestamp is unique on its track, with two exceptions: the camera's clock goes back, or the sender sets the
+    /// marker bit too early. An early marker splits one unit in two, after which the track ignores marker bits.
     pub rtp_time: i64,
-    /// A decoder can start here: H.264 NAL unit type 5, H.265 types 16 to 21; always true for [`Codec::Other`].
+    /// True if a decoder can start here: H.264 NAL unit type 5, H.265 types 16 to 21, or a recovery point SEI. Always
+    /// true for [`Codec::Other`].
     pub keyframe: bool,
-    /// The packets, unchanged, in their leg's own sequence and timestamp space.
+    /// The unmodified packets, with their leg's own sequence numbers and timestamps.
     pub packets: Arc<Vec<RtpPacket>>,
-    /// The leg that brought it.
+    /// The leg that delivered the unit.
     pub leg: LegKey,
-    /// When its last packet came, on the caller's clock.
+    /// The arrival time of the unit's last packet, on the caller's clock.
     pub received: Duration,
 }
 
 impl AccessUnit {
-    /// The unit as an Annex B byte stream (ITU-T H.264/H.265): each NAL unit after a four-byte start code, aggregation
-    /// and fragmentation undone. For [`Codec::Other`], the payloads one after another. Payloads that no RFC explains are
-    /// left out.
+    /// Returns the unit as an Annex B byte stream (ITU-T H.264/H.265), with each NAL unit depacketized and preceded by
+    /// a four-byte start code. Unrecognized payloads are omitted. For [`Codec::Other`], returns the concatenated
+    /// payloads.
     pub fn annex_b(&self, codec: Codec) -> Bytes {
         payload::annex_b(codec, &self.packets)
     }
 
-    /// Hash of the pictures' NAL units (VCL), however they were packetised; of all payload bytes where there are none.
+    /// Hashes the VCL NAL units independently of their packetization. If there are none, hashes all payload bytes.
     pub fn content_hash(&self, codec: Codec) -> u64 {
         payload::content_hash(codec, &self.packets)
     }
 }
 
-/// A place where the output of one track is not proven to be whole. Comes just before the unit at `before`.
+/// A point in a track's output where frames are or may be missing. It is emitted just before the unit with timestamp
+/// `before`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Discontinuity {
     pub track: TrackId,
     /// `rtp_time` of the last unit emitted.
     pub after: Option<i64>,
-    /// `rtp_time` of the next one.
+    /// `rtp_time` of the next unit.
     pub before: i64,
-    /// Packets that are missing, from the sequence numbers; packets of units that came in part are among them. `None`
-    /// when the numbers cannot tell.
+    /// The number of missing packets, including the packets of incomplete units. `None` if the sequence numbers do not
+    /// reveal it.
     pub lost_packets: Option<u64>,
     pub kind: DiscontinuityKind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiscontinuityKind {
-    /// Packets that no leg brought. Units lost lie between `after` and `before`.
+    /// No leg delivered some packets. The lost units lie between `after` and `before`.
     Lost,
-    /// The track went over to a leg whose place in the stream is not known: units may be missing or come twice.
+    /// The track switched to a leg whose position in the stream is unknown. Units may be missing or repeated.
     UnprovenSwitch,
 }
 
-/// Totals since the start.
+/// Totals since the stitch was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Access units emitted, over all tracks.
     pub frames: u64,
     /// Legs, after the first, that took over ([`Output::Covered`]).
     pub handovers: u64,
-    /// Of these, the ones that went over to the leg without proof of its place, on any track.
+    /// Handovers in which at least one track switched legs without proof of alignment.
     pub unproven_handovers: u64,
     /// Packets known to be lost on every leg.
     pub lost_packets: u64,
-    /// Units that came again on another leg, and were dropped.
+    /// Units dropped because another leg had already delivered them.
     pub duplicates_dropped: u64,
     /// Units dropped because a leg's buffer was full.
     pub overflow_dropped: u64,

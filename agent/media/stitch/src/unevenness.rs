@@ -1,13 +1,15 @@
-//! How unevenly a camera's frames come.
+//! Measures the arrival jitter of a camera's frames.
 
 use std::time::Duration;
 
-/// A camera whose clock jumps is no reason to trust clocks less than this, in seconds.
+/// The maximum jitter reported, in seconds. It keeps a camera whose clock jumps from disabling timing checks.
 const MOST_S: f64 = 10.0;
 
-/// By how much some frames of a track come later than others, against the camera's own clock: by five seconds where it sends in
-/// bursts of five, and never by more than ten. A frame is its RTP time and when it came. One in twenty at either end does not
-/// count, since cameras stamp some frames hours off.
+/// Returns the spread of frame arrival times relative to the camera's clock, capped at ten seconds. For example, a
+/// camera that sends a burst every five seconds yields five seconds.
+///
+/// Each item is a frame's RTP timestamp and arrival time. The earliest and latest 5% are ignored, because some cameras
+/// timestamp occasional frames hours off.
 pub fn unevenness(frames: impl Iterator<Item = (i64, Duration)>, clock_rate: u32) -> Duration {
     let clock = f64::from(clock_rate.max(1));
     let mut late: Vec<f64> = frames.map(|(time, came)| came.as_secs_f64() - time as f64 / clock).collect();

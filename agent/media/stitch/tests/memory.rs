@@ -1,4 +1,4 @@
-//! What waits in the stitch is bounded, whatever legs bring and however long nothing of it can go out.
+//! Checks that the stitch's memory use stays bounded, whatever the legs deliver and however long output is blocked.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ const BOUND: usize = 100_000;
 const PAYLOAD: usize = 1_000;
 const PACKETS: u16 = 2_000;
 
-/// Counts the payload bytes that somebody still holds.
+/// Counts the payload bytes that have not been freed.
 #[derive(Clone, Default)]
 struct Held(Arc<AtomicUsize>);
 
@@ -30,7 +30,7 @@ impl Drop for Payload {
 }
 
 impl Held {
-    /// A slice of an IDR picture, other than those of other `content`.
+    /// Builds an IDR slice whose bytes are unique to `content`.
     fn packet(&self, sequence: u16, timestamp: u32, marker: bool, content: u32) -> RtpPacket {
         let mut bytes = vec![0x65, 0x88];
         bytes.extend(content.to_be_bytes());
@@ -63,7 +63,7 @@ impl Scene {
         self.most = self.most.max(self.held.bytes());
     }
 
-    /// One unit of one packet.
+    /// Pushes a unit that consists of one packet.
     fn unit(&mut self, now: Duration, leg: LegKey, number: u16, content: u32) {
         let packet = self.held.packet(number, u32::from(number) * 3_600, true, content);
         self.push(now, leg, packet);
@@ -88,7 +88,7 @@ fn a_leg_that_cannot_be_placed_waits_within_the_bound() {
     for number in 0..PACKETS {
         let now = Duration::from_millis(u64::from(number));
         scene.unit(now, old, number, u32::from(number));
-        // Far away in its numbers, and no picture in common.
+        // This leg has distant sequence numbers and no frames in common with the old leg.
         scene.unit(now, strange, number.wrapping_add(30_000), 1_000_000 + u32::from(number));
     }
     assert!(scene.stitch.counters().overflow_dropped > 0);

@@ -1,8 +1,8 @@
-//! What `fuzz/` tries.
+//! The entry point for the `fuzz/` target of this crate.
 
 use crate::haproxy::Greeting;
 
-/// What anybody may send to the port of load balancers' checks.
+/// Parses the bytes that an unauthenticated client sends to the agent-check port.
 pub fn balancer(bytes: &[u8]) {
     let _ = Greeting::of(bytes);
 }

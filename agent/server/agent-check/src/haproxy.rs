@@ -1,23 +1,23 @@
-//! HAProxy's agent-check: a poller connects, may say who it is (`agent-send`), and is answered one line that says what
-//! the load balancer is to do with this node.
+//! The responder for HAProxy's agent checks. A poller connects, optionally identifies itself (`agent-send`), and
+//! receives one line that says how to treat this node.
 //!
-//! | word | answer | effect (HAProxy 2.6) |
+//! | State | Response | Effect in HAProxy 2.6 |
 //! |---|---|---|
-//! | [`BalancerWord::Up`] | `up 75%` | weight; an operator's own drain by hand stays |
-//! | [`BalancerWord::Ready`] | `ready up 75%` | leaves `drain` and `maint` too; [`ReadyHeard`] knows who still has to hear it |
-//! | [`BalancerWord::Drain`] | `drain` | nothing new comes, what runs goes on |
-//! | [`BalancerWord::Down`] | `down` | nothing new comes; sessions of players stay, since rendered files have `option persist` |
+//! | [`BalancerWord::Up`] | `up 75%` | Sets the weight. A manual drain by an operator stays in effect. |
+//! | [`BalancerWord::Ready`] | `ready up 75%` | Also clears `drain` and `maint`. [`ReadyHeard`] tracks which pollers still need this. |
+//! | [`BalancerWord::Drain`] | `drain` | Stops new connections. Existing ones continue. |
+//! | [`BalancerWord::Down`] | `down` | Stops new connections. Player sessions stay, because generated files have `option persist`. |
 //!
-//! HAProxy takes the percentage of the server's own weight, in whole numbers, and that weight is 1 unless its file says
-//! otherwise: 90 % of it is 0, which is out of service. So a share is said only to pollers whose `agent-send` has
-//! [`mediamtx_config::haproxy::HAS_WEIGHTS`] as its second line, or at the end of its only one. Others hear `up 100%`, and not a plain `up`, which would
-//! leave a server at the 0 that it may have.
+//! HAProxy applies the percentage to the server's configured weight and rounds down. The default weight is 1, so 90 %
+//! would give 0 and take the node out of service. A percentage below 100 is therefore sent only if `agent-send` has
+//! [`mediamtx_config::haproxy::HAS_WEIGHTS`] as its second line or at the end of its only line. Other pollers receive
+//! `up 100%`, because a plain `up` would leave an existing weight of 0 in place.
 //!
-//! A load balancer of a zone that sees to itself hears a share of 1 %, which leaves this node to those of its own: it is not out of
-//! service there, and takes over at once where nobody else is left.
+//! A load balancer whose own zone has enough nodes receives a weight of 1 %. It then prefers its local nodes, but can
+//! fail over to this node immediately.
 //!
-//! Silence changes nothing at the load balancer, so an agent that is to be obeyed must answer. The node decides which
-//! word; here it is only said. Reference: HAProxy 2.6 configuration manual, `agent-check`.
+//! HAProxy keeps the previous state if it gets no response. The node decides the state, and this module only reports
+//! it. See `agent-check` in the HAProxy 2.6 configuration manual.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -37,59 +37,60 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::LoadBalancer;
 use super::players::{self, Shown};
 
-/// A poller that sends a line does so with its connection; one that does not waits for the answer this long. To that
-/// the kernel of its machine adds 40 ms (it delays the end of the handshake when there is nothing to send), so an
-/// `agent-inter` of 100 ms, which is the poll's timeout too, needs `agent-send`.
+/// How long to wait for a poller's identification. A poller that sends none gets its response only after this delay,
+/// plus 40 ms by which its kernel delays the end of the handshake. An `agent-inter` of 100 ms, which is also the poll's
+/// timeout, therefore requires `agent-send`.
 const LINE: Duration = Duration::from_millis(50);
 
-/// The most that is read of a poller's lines.
+/// The maximum number of bytes to read from a poller.
 const MAX_LINE: usize = 256;
 
-/// Bound on answering and closing.
+/// The timeout for responding and closing the connection.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// One load balancer polls once per backend and second, and each poll lasts some milliseconds.
+/// The connection limit. A load balancer polls once per second for each backend, and each poll takes a few
+/// milliseconds.
 const MAX_CONNECTIONS: usize = 64;
 
-/// After `accept` failed, as it does when the process has no file descriptor left.
+/// The delay after `accept` fails, which happens when the process runs out of file descriptors.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone)]
 pub struct AgentCheckSettings {
-    /// Where pollers connect; port 0 takes a free one.
+    /// The listen address. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// Those that had heard `ready` when the agent ended: an operator's drain in HAProxy outlasts its restart.
+    /// The pollers that had already received `ready` before the agent restarted. They do not get it again, so an
+    /// operator's manual drain in HAProxy survives the restart.
     pub ready_heard: BTreeSet<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("cannot listen for agent-checks on {listen}; choose another address in balancer.haproxy.agent_check")]
+#[error("cannot listen for agent checks on {listen}; choose another address in balancer.haproxy.agent_check")]
 pub struct AgentCheckError {
     listen: SocketAddr,
     source: io::Error,
 }
 
-/// A poller was answered.
+/// A record of one answered agent check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Poll {
-    /// The first line that its `agent-send` makes it send, trimmed, without its weight; without one its IP address. Two backends of one load
-    /// balancer poll separately, and only `agent-send` tells them apart.
+    /// The poller's name, which is the first line of its `agent-send` without the weight marker, or else its IP
+    /// address. Each backend of a load balancer polls separately, and only `agent-send` tells them apart.
     pub who: String,
-    /// What it was told. A poll that was answered before the word changed does not count as told, however late its
-    /// report is read.
+    /// The state that the poller received. It may differ from the current state if this record is read late.
     pub said: BalancerWord,
     pub from: IpAddr,
 }
 
-/// Counted since the start.
+/// Counters since the responder started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AgentCheckCounters {
     pub answered: u64,
-    /// Connections closed at once, as there were too many.
+    /// Connections that were closed immediately because of the connection limit.
     pub refused: u64,
-    /// Polls that broke before they were answered.
+    /// Polls that failed before a response was sent.
     pub broken: u64,
-    /// Answered, but not reported: the channel was full.
+    /// Polls that were answered but not reported, because the channel was full.
     pub unreported: u64,
 }
 
@@ -101,7 +102,7 @@ pub struct AgentCheck {
     task: AbortHandle,
 }
 
-/// What pollers are to be told, and what they tell.
+/// The state that the connection tasks share.
 #[derive(Debug, Default)]
 struct Responder {
     word: watch::Sender<Option<BalancerWord>>,
@@ -112,12 +113,13 @@ struct Responder {
 }
 
 impl AgentCheck {
-    /// Answers the word that is set, and reports each poll on `polls`. Before there is one, a poll waits for it for a moment,
-    /// and is closed unanswered then, which changes nothing at the load balancer. When `polls` is full the report is dropped and
-    /// counted: the poller comes again within seconds.
+    /// Starts responding with the current state, and reports each poll on `polls`.
+    ///
+    /// Until a state is set, a poll waits briefly and is then closed without a response, which changes nothing in the
+    /// load balancer. If `polls` is full, the report is dropped and counted, because the poller returns within seconds.
     ///
     /// # Errors
-    /// When the address cannot be bound.
+    /// Fails if the address cannot be bound.
     pub async fn start(settings: AgentCheckSettings, polls: mpsc::Sender<Poll>) -> Result<Self, AgentCheckError> {
         let AgentCheckSettings { listen, ready_heard } = settings;
         let failed = |source| AgentCheckError { listen, source };
@@ -129,14 +131,14 @@ impl AgentCheck {
         Ok(Self { local, responder, task })
     }
 
-    /// Keeps in this file who has heard `ready`, until this value is dropped.
+    /// Saves the set of pollers that have received `ready` to this file, until the responder is dropped.
     pub fn keep_in(&self, file: StateFile<BTreeSet<String>>) {
         let mut ready_heard = self.responder.ready_heard.subscribe();
         tokio::spawn(async move {
             while ready_heard.changed().await.is_ok() {
                 let by = ready_heard.borrow_and_update().by();
                 if let Err(error) = file.save(Some(by)).await {
-                    tracing::warn!(%error, "which load balancers know this node is not on disk; free space in node.state_dir");
+                    tracing::warn!(%error, "cannot save the load balancer state; check the free space in node.state_dir");
                 }
             }
         });
@@ -146,7 +148,7 @@ impl AgentCheck {
         self.local
     }
 
-    /// Where a balancer shows streams, as the last that said so has it.
+    /// Returns the address of the player page that a balancer announced most recently.
     pub fn shown(&self) -> watch::Receiver<Option<Shown>> {
         self.responder.shown.subscribe()
     }
@@ -157,7 +159,7 @@ impl AgentCheck {
 }
 
 impl LoadBalancer for AgentCheck {
-    /// Every poll that is answered after this call gets this word.
+    /// Every poll that is answered after this call receives this state.
     fn set_word(&self, word: BalancerWord) {
         self.responder.word.send_replace(Some(word));
     }
@@ -174,7 +176,8 @@ impl Drop for AgentCheck {
 }
 
 impl Responder {
-    /// Waits until there is a word. Taken at the last moment, so that no poll answered after a change gets the word before it.
+    /// Returns the state to send to a poller, waiting until one is set. Call this just before responding, so that no
+    /// poll gets an outdated state.
     async fn word_for(&self, who: &str) -> io::Result<BalancerWord> {
         let word = *self.word.subscribe().wait_for(Option::is_some).await.map_err(io::Error::other)?;
         let mut word = word.ok_or(io::ErrorKind::NotConnected)?;
@@ -190,7 +193,8 @@ impl Responder {
         Ok(word)
     }
 
-    /// Its name, which ends with that of its zone, is the first part of what it says.
+    /// Returns true if the poller's own zone has enough nodes. Its identification starts with `NAME.ZONE`, followed by
+    /// a slash.
     fn is_served(&self, who: &str) -> bool {
         let name = who.split('/').next().unwrap_or_default();
         let is_of = |zone: &String| name.strip_suffix(zone.as_str()).is_some_and(|name| name.ends_with('.'));
@@ -206,7 +210,8 @@ async fn serve(listener: TcpListener, responder: Arc<Responder>, polls: mpsc::Se
                 Ok(_) if connections.len() >= MAX_CONNECTIONS => responder.counters.send_modify(|counted| counted.refused += 1),
                 Ok((stream, peer)) => _ = connections.spawn(handle(stream, peer, Arc::clone(&responder), polls.clone())),
                 Err(error) => {
-                    tracing::warn!(%error, "agent-check: a connection could not be accepted; if files ran out, raise LimitNOFILE");
+                    tracing::warn!(%error, "cannot accept an agent-check connection; if the process is out of file descriptors, \
+                     raise LimitNOFILE");
                     tokio::time::sleep(ACCEPT_AGAIN).await;
                 }
             },
@@ -222,7 +227,7 @@ async fn handle(mut stream: TcpStream, peer: SocketAddr, responder: Arc<Responde
             responder.shown.send_replace(Some(shown));
         }
         let word = *responder.word.borrow();
-        // Who asks may leave at any time.
+        // The client may disconnect at any time.
         let _ = tokio::time::timeout(ANSWER, players::answer(sent, stream, word)).await;
         return;
     }
@@ -244,16 +249,16 @@ async fn handle(mut stream: TcpStream, peer: SocketAddr, responder: Arc<Responde
     }
 }
 
-/// What a poller says of itself.
+/// The identification that a poller sends.
 pub(crate) struct Greeting {
-    /// Its first line, or what came of it.
+    /// The poller's first line, with control characters replaced.
     name: String,
-    /// Its servers have a weight of which a share can be taken.
+    /// True if the poller's servers have a weight large enough to take a percentage of.
     has_weights: bool,
 }
 
-/// Reads to the end of the first line, its bound in length, in time, or its own end. HAProxy sends all lines at once, so what
-/// follows the first has come with it.
+/// Reads until the first newline, the size limit, the timeout or the end of the stream. HAProxy sends all lines
+/// together, so any second line arrives with the first.
 async fn first_line(stream: &mut TcpStream) -> Vec<u8> {
     let mut sent = Vec::with_capacity(MAX_LINE);
     let read = async {
@@ -264,7 +269,7 @@ async fn first_line(stream: &mut TcpStream) -> Vec<u8> {
             }
         }
     };
-    // Time over or not: what has come is taken.
+    // On a timeout, use whatever has arrived.
     let _ = tokio::time::timeout(LINE, read).await;
     sent
 }
@@ -275,7 +280,7 @@ impl Greeting {
         let printable = |c: char| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c };
         let first = String::from_utf8_lossy(lines.next().unwrap_or_default());
         let first = first.trim();
-        // A server that HAProxy was given while it ran: its command is one line, and so is what it sends.
+        // A server that was added through HAProxy's runtime API can send only one line, so the marker follows the name.
         let name = first.strip_suffix(HAS_WEIGHTS).unwrap_or(first).trim_end();
         Self {
             name: name.chars().map(printable).collect(),

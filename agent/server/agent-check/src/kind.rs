@@ -1,19 +1,19 @@
-//! What a kind of load balancer has to do. A new one is a module that implements [`LoadBalancer`], and is added to the agent's
-//! `balancers` where it is started.
+//! The interface between the node and a kind of load balancer. To add a kind, implement [`LoadBalancer`] and add it to
+//! `balancers` where the agent starts its components.
 
 use std::collections::BTreeSet;
 
 use mtxfleet_node::effect::BalancerWord;
 
-/// The node decides; this only brings it there, and never waits. Of each balancer that has the word it tells the node by
-/// `Event::BalancerPolled`: a drain waits for that.
+/// Passes the node's decisions to a load balancer without blocking. An implementation must send `Event::BalancerPolled`
+/// for each balancer that has received the state, because drains wait for that event.
 pub trait LoadBalancer: std::fmt::Debug + Send + Sync {
-    /// Whether newcomers are to be sent here, from now on.
+    /// Sets whether the load balancer should send new connections to this node.
     fn set_word(&self, word: BalancerWord);
 
-    /// Of a node that is ill: whether they are to come all the same, there being no better one.
+    /// For an unhealthy node, sets whether it should receive connections anyway because no healthy node is left.
     fn set_needed(&self, _: Option<bool>) {}
 
-    /// Balancers of these zones have enough nodes beside them.
+    /// Sets the zones whose load balancers have enough nodes in their own zone.
     fn set_served(&self, _: BTreeSet<String>) {}
 }

@@ -1,9 +1,10 @@
-//! What web pages ask through the balancer, which knows this port of every agent.
+//! Serves web players on the agent-check port. The balancer forwards their requests here, because it already knows this
+//! port of every node.
 //!
-//! | | |
+//! | Path | Response |
 //! |---|---|
-//! | `/mtxfleet/leaving` | `true` when this node's viewers are better served elsewhere |
-//! | `/mtxfleet/player.js` | the script that asks it |
+//! | `/mtxfleet/leaving` | `true` if viewers should move to another node |
+//! | `/mtxfleet/player.js` | The player script, which polls the path above |
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -23,17 +24,18 @@ use mtxfleet_node::verdict::names::Page;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
-/// Who said where its pages are: at its own address, where it listens on all.
+/// A balancer's source address and the player page that it announced. The source address is used if the page listens on
+/// a wildcard address.
 pub type Shown = (IpAddr, Page);
 
 const PLAYER: &str = include_str!("../../../../players/mtxfleet.js");
 
-/// Whether these are the first bytes of such a question, and of no agent-check.
+/// Returns true if these bytes start an HTTP request rather than an agent check.
 pub(super) fn is_question(sent: &[u8]) -> bool {
     sent.starts_with(b"GET /")
 }
 
-/// What a balancer's own check says of its pages.
+/// Extracts the player page address from the `?page=` parameter of a balancer's health check.
 pub(super) fn page(sent: &[u8], from: IpAddr) -> Option<Shown> {
     let line = std::str::from_utf8(sent).ok()?.lines().next()?;
     let (_, page) = line.split(' ').nth(1)?.split_once("?page=")?;
@@ -46,10 +48,10 @@ pub(super) fn page(sent: &[u8], from: IpAddr) -> Option<Shown> {
     Some((from, Page { is_tls, at: at.parse().ok()? }))
 }
 
-/// Answers one request, of which `sent` was read already.
+/// Serves one HTTP request, whose first bytes are already in `sent`.
 ///
 /// # Errors
-/// When the connection breaks, or carries no HTTP.
+/// Fails if the connection breaks or the request is not valid HTTP.
 pub(super) async fn answer(sent: Vec<u8>, stream: TcpStream, word: Option<BalancerWord>) -> hyper::Result<()> {
     let (read, write) = stream.into_split();
     let io = TokioIo::new(tokio::io::join(Cursor::new(sent).chain(read), write));
@@ -62,9 +64,9 @@ fn respond(path: &str, word: Option<BalancerWord>) -> Response<Full<Bytes>> {
     let (status, kind, text) = match path {
         "/mtxfleet/leaving" => (StatusCode::OK, "application/json", if is_leaving { "true" } else { "false" }),
         "/mtxfleet/player.js" => (StatusCode::OK, "text/javascript; charset=utf-8", PLAYER),
-        _ => (StatusCode::NOT_FOUND, "text/plain", "there are /mtxfleet/leaving and /mtxfleet/player.js"),
+        _ => (StatusCode::NOT_FOUND, "text/plain", "not found; the available paths are /mtxfleet/leaving and /mtxfleet/player.js"),
     };
     let answer = Response::builder().status(status).header(CONTENT_TYPE, kind).header(CACHE_CONTROL, "max-age=1");
     let answer = answer.header(ACCESS_CONTROL_ALLOW_ORIGIN, "*").body(Full::from(text));
-    answer.expect("fixed headers are good")
+    answer.expect("the static headers are valid")
 }

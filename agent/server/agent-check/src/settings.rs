@@ -1,4 +1,4 @@
-//! `[balancer]`, and `[balancer.haproxy]`.
+//! Reads the `[balancer]` and `[balancer.haproxy]` sections, which describe the load balancers in front of this node.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use mediamtx_config::Network;
 use mtxfleet_config_reader::addresses::{listen_for, socket};
 use mtxfleet_config_reader::section::Section;
 
-/// `[balancer]`, and `[balancer.haproxy]`.
+/// The `[balancer]` and `[balancer.haproxy]` sections.
 #[derive(Debug, Clone)]
 pub struct Balancer {
     pub names: Vec<String>,
@@ -17,20 +17,21 @@ pub struct Balancer {
     pub quiet: Duration,
 }
 
-/// `node`: `node.advertise`, where that is good.
+/// Reads both sections. `node` is the value of `node.advertise`, if it is valid.
 pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Balancer {
     let names = section
         .key(
             "names",
-            "Under which cameras and viewers reach the fleet. Looked up each minute: one that leads to no load \
-             balancer is [a problem](../guide/runbook.md#name_astray).",
+            "DNS names at which cameras and viewers reach the fleet. They are resolved every minute, and a \
+             name that does not point to a load balancer is reported as [a \
+             problem](../guide/runbook.md#name_astray).",
         )
         .list(&["live.example"], host_name);
     let addresses = section
         .key(
             "addresses",
-            "Where `names` are to lead, if not to where HAProxy asks the agents from: an address that moves \
-             between two balancers, or an outer one.",
+            "Addresses that `names` should resolve to, if they differ from the addresses that HAProxy polls \
+             from. Examples are a floating IP address or an outer load balancer.",
         )
         .list(&["10.0.0.3"], |text| text.parse::<Network>());
     let section = section.table("haproxy");
@@ -38,21 +39,23 @@ pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Balancer {
         names,
         addresses,
         agent_check: section
-            .key("agent_check", "Where HAProxy's agent checks are answered; `[::]` as for gossip.")
+            .key("agent_check", "Address to listen on for HAProxy's agent checks. The default uses `[::]` if `node.advertise` \
+             is an IPv6 address.")
             .text(&listen_for(node, 8790), socket),
         expected_pollers: section
             .key(
                 "expected_pollers",
-                "First lines of `agent-send`: phase 2 of a drain waits for each to ask again. With none it waits for \
-                 those that asked three times in a row, and 10 s for whoever connected.",
+                "Load balancers that phase 2 of a drain waits for, each given as the first line of its \
+                 `agent-send`. If empty, the drain waits for every poller that has polled three times in a \
+                 row, and up to 10 s for any other.",
             )
             .list(&["lb-1/distribution_rtsp/dist-1"], poller),
-        quiet: section.key("quiet", "And then until no new session has come for so long.").duration("1s", "0s"..="10m"),
+        quiet: section.key("quiet", "After all load balancers have polled, phase 2 waits until no new session has arrived for this long.").duration("1s", "0s"..="10m"),
     }
 }
 
 fn poller(text: &str) -> Result<String, String> {
-    let wrong = "holds an empty name; write what agent-send says, such as \"lb-1/distribution_rtsp/dist-1\"";
+    let wrong = "contains an empty name; use the text of agent-send, such as \"lb-1/distribution_rtsp/dist-1\"";
     if text.trim().is_empty() { Err(wrong.to_owned()) } else { Ok(text.trim().to_owned()) }
 }
 
@@ -62,5 +65,5 @@ fn host_name(text: &str) -> Result<String, String> {
     };
     let name = text.strip_suffix('.').unwrap_or(text);
     let fits = name.len() < 254 && name.split('.').all(is_label) && name.parse::<IpAddr>().is_err();
-    if fits { Ok(name.to_owned()) } else { Err(format!("{text:?} is no name; write for example \"live.example\"")) }
+    if fits { Ok(name.to_owned()) } else { Err(format!("{text:?} is not a DNS name; use for example \"live.example\"")) }
 }

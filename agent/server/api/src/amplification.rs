@@ -1,4 +1,5 @@
-//! How often the distribution nodes pull the same stream: what load balancers are there to keep low.
+//! The pull amplification metric, which measures how many distribution nodes pull the same stream. Load balancers keep
+//! it low by sending all readers of a stream to the same node.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +12,11 @@ use super::metrics::Sample;
 figures! {
     FIGURES;
     gauge AMPLIFICATION = "mtxfleet_pull_amplification",
-        "Of the whole fleet: streams that distribution nodes pull, over the different ones among them. 1 is the \
-         fewest possible; more is bandwidth of ingestion nodes for the same streams.";
+        "Streams pulled by all distribution nodes, divided by the number of distinct streams pulled. The \
+         minimum is 1. Higher values mean that ingestion nodes send the same stream several times.";
 }
 
-/// `None` while none is pulled. Every agent says the same, but for what gossip has yet to tell it.
+/// Returns `None` if no stream is being pulled. All agents report the same value, apart from gossip delay.
 pub(super) fn sample(snapshot: &Snapshot) -> Option<Sample> {
     let distributes = |node: &NodeId| {
         let member = snapshot.fleet.members.iter().find(|member| member.node == *node);

@@ -1,5 +1,5 @@
-//! Addresses and what is said of them, declared together: the router and the OpenAPI document are two views of one list, and there
-//! is no other way to add an address. Whose credential an address is said to want is what the router asks for.
+//! A builder that declares each route together with its documentation. The router and the OpenAPI document are both
+//! generated from this one list, so the credentials that a route documents are the ones that the router enforces.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,43 +21,44 @@ use super::error::ApiError;
 use super::routes::{App, AppState};
 use super::serve::Remote;
 
-/// All addresses, each with its methods.
+/// All operations of the API.
 #[derive(Default)]
 pub(super) struct Routes {
     pub operations: Vec<Operation>,
 }
 
-/// One method of one address, and what the document says of it.
+/// One HTTP method on one path, with its handler and documentation.
 #[derive(Default)]
 pub(super) struct Operation {
     pub method: Method,
-    /// As axum writes it.
+    /// The path in axum's syntax.
     pub path: &'static str,
     handler: MethodRouter<Arc<App>>,
     pub summary: &'static str,
-    /// What there is to know beside it; may be empty.
+    /// The description that follows the summary. May be empty.
     pub details: &'static str,
     pub needs: Option<Login>,
-    /// An object whose fields are the parameters.
+    /// The schema of an object whose fields are the query parameters.
     pub query: Option<SchemaOf>,
-    /// Name and meaning.
+    /// The name and description of a request header.
     pub header: Option<(&'static str, &'static str)>,
     pub body: Option<Body>,
     pub answers: Vec<Answer>,
-    /// Errors that nothing else here brings with it.
+    /// Error statuses in addition to those that `errors` infers.
     fails: Vec<StatusCode>,
-    /// What the body of an error holds beside the usual.
+    /// An error status whose body has extra fields, and the schema of those fields.
     pub refuses: Option<(StatusCode, SchemaOf)>,
 }
 
-/// Whose credential an address wants.
+/// The credentials that an operation requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Login {
     Operator,
     Worker,
-    /// Of another agent.
+    /// The token that agents use with each other.
     Agent,
-    /// For recordings: a worker's, or that of a user who may play them. The handler gets the stream as an extension.
+    /// For recordings: a worker token, or the credentials of a user with playback permission. The handler receives the
+    /// stream name as a request extension.
     Reader,
 }
 
@@ -72,7 +73,7 @@ pub(super) struct Body {
 pub(super) struct Answer {
     pub status: StatusCode,
     pub media_type: &'static str,
-    /// `None`: it is no JSON.
+    /// `None` if the body is not JSON.
     pub schema: Option<SchemaOf>,
 }
 
@@ -97,7 +98,7 @@ impl Routes {
         self.add(Method::DELETE, path, routing::delete(handler))
     }
 
-    /// `GET` of a part of the newest snapshot.
+    /// Adds a `GET` route that serves part of the latest snapshot as JSON.
     pub(super) fn shows<T>(&mut self, path: &'static str, part: fn(&Snapshot) -> T) -> &mut Operation
     where
         T: Serialize + JsonSchema + 'static,
@@ -107,7 +108,7 @@ impl Routes {
 
     fn add(&mut self, method: Method, path: &'static str, handler: MethodRouter<Arc<App>>) -> &mut Operation {
         self.operations.push(Operation { method, path, handler, ..Operation::default() });
-        self.operations.last_mut().expect("it was just added")
+        self.operations.last_mut().expect("the operation was just added")
     }
 
     pub(super) fn router(self, auth: &Arc<Auth>) -> Router<Arc<App>> {
@@ -120,7 +121,7 @@ impl Routes {
     }
 }
 
-/// Nobody gets to the handler without this credential.
+/// Middleware that rejects requests without the required credentials.
 async fn guard(
     State((auth, login)): State<(Arc<Auth>, Login)>,
     request: Request,
@@ -134,7 +135,8 @@ async fn guard(
         Login::Reader => {
             let path = Path::<String>::from_request_parts(&mut head, &()).await;
             let Path(stream) = path.map_err(|refused| ApiError::new(refused.status(), refused.body_text()))?;
-            // A path of MediaMTX: `..` would lead to another stream in the address of the next agent, where no login is asked again.
+            // Validate the name as a MediaMTX path. Otherwise `..` could select a different stream in the URL forwarded
+            // to another agent, which does not authorize the user again.
             let stream = path_name(&stream).map_err(ApiError::bad)?;
             let from = head.extensions.get().map(|Remote(address)| *address);
             auth.recordings(&head.headers, from, &stream).await?;
@@ -145,7 +147,6 @@ async fn guard(
 }
 
 impl Operation {
-    /// Its summary.
     pub(super) fn says(&mut self, summary: &'static str) -> &mut Self {
         self.summary = summary;
         self
@@ -176,7 +177,7 @@ impl Operation {
         self
     }
 
-    /// The body may be absent, too.
+    /// Declares a request body that may be omitted.
     pub(super) fn may_take<T: JsonSchema>(&mut self) -> &mut Self {
         self.body = Some(Body { name: T::schema_name().into_owned(), schema: T::json_schema, is_required: false });
         self
@@ -202,21 +203,21 @@ impl Operation {
         self
     }
 
-    /// Fails so with the fields of `T` beside those of every error.
+    /// Declares an error status whose body has the fields of `T` in addition to the standard ones.
     pub(super) fn refuses<T: JsonSchema>(&mut self, status: StatusCode) -> &mut Self {
         self.refuses = Some((status, SchemaGenerator::subschema_for::<T>));
         self
     }
 
-    /// An address that holds the name of a stream, slashes and all.
+    /// Whether the path ends in a stream name, which may contain slashes.
     pub(super) fn is_of_stream(&self) -> bool {
         self.path.contains("{*")
     }
 
-    /// Every status of 400 and above that it may answer with.
+    /// Returns every error status that the operation can respond with.
     pub(super) fn errors(&self) -> BTreeSet<StatusCode> {
         let mut all: BTreeSet<StatusCode> = self.fails.iter().copied().collect();
-        // There may be too many clients anywhere, or somebody is too busy.
+        // Any route can return 503, because of the connection limit or a busy agent.
         all.insert(StatusCode::SERVICE_UNAVAILABLE);
         all.extend(self.refuses.as_ref().map(|(status, _)| *status));
         if self.query.is_some() || self.body.is_some() || self.is_of_stream() {

@@ -1,12 +1,12 @@
-//! Who may do what over HTTP: a credential for each purpose, sent as a bearer token (RFC 6750, section 2.1), or for recordings
-//! also as a user's login (RFC 7617). Each answer is counted.
+//! Authentication and authorization for the HTTP API. Each kind of client has its own bearer token (RFC 6750, section
+//! 2.1). Recordings also accept a user's Basic credentials (RFC 7617). Every decision is counted in a metric.
 //!
-//! | door | operator | worker | agent | user of `[access]` |
+//! | Endpoint group | Operator | Worker | Agent | User from `[access]` |
 //! |---|---|---|---|---|
-//! | orders | yes | | | |
-//! | reports | with a warning | yes | yes | |
-//! | recordings | with a warning | yes; in a strict fleet those that its login may watch | yes | those that it may play |
-//! | settings, sealed | | | yes | |
+//! | commands | yes | no | no | no |
+//! | reports | yes, with a warning | yes | yes | no |
+//! | recordings | yes, with a warning | yes (in strict mode, only streams it may read) | yes | streams the user may play |
+//! | encrypted settings | no | no | yes | no |
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -26,21 +26,23 @@ use tokio::sync::Semaphore;
 use super::error::ApiError;
 use super::metrics::Collector;
 
-/// Logins for recordings that one address may have tried at a time. A wrong one counts for [`PAUSE`], as at MediaMTX: so nobody
-/// tries many.
+/// The maximum number of concurrent credential checks per client address. A failed check holds its slot for
+/// [`FAILURE_DELAY`], as in MediaMTX, which slows down password guessing.
 const TRIED_AT_ONCE: usize = 4;
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// What each is good for stands above. Several of a kind are all taken, so that one can be replaced without a pause.
+/// The accepted tokens for each kind of client. Several can be valid at once, so that a token can be rotated without
+/// downtime.
 #[derive(Debug, Clone, Default)]
 pub struct Keys {
     pub operators: Vec<String>,
     pub workers: Vec<String>,
-    /// Derived from the cluster key.
+    /// The agents' tokens, derived from the cluster key.
     pub agents: Vec<String>,
-    /// Who knows the users.
+    /// Checks users' credentials.
     pub doorman: Option<Arc<Doorman>>,
-    /// A worker's token opens recordings beside a login only. Then the load balancers, which tell where their clients are.
+    /// Enables strict mode, in which a worker needs valid user credentials as well as its token to fetch recordings.
+    /// The value lists the load balancers whose `X-Forwarded-For` header is trusted.
     pub strict: Option<Vec<Network>>,
 }
 
@@ -49,10 +51,10 @@ pub struct Auth {
     tokens: RwLock<Vec<(Holder, Token)>>,
     doorman: Option<Arc<Doorman>>,
     strict: RwLock<Option<Vec<Network>>>,
-    /// By address, while one is tried.
+    /// One semaphore for each client address that has a credential check in progress.
     tries: Mutex<HashMap<Option<IpAddr>, Arc<Semaphore>>>,
     counts: Mutex<BTreeMap<(Door, Holder, bool), u64>>,
-    /// A worker has the operator's token, and that was said.
+    /// Whether the warning about a worker using the operator token has been logged.
     warned: AtomicBool,
 }
 
@@ -64,16 +66,16 @@ enum Door {
     Settings,
 }
 
-/// Whose credential was sent.
+/// The kind of client that the request's credentials identify.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Holder {
     Operator,
     Worker,
     Agent,
     User,
-    /// It is nobody's.
+    /// The credentials are not valid.
     Stranger,
-    /// None was sent.
+    /// The request has no credentials.
     Nobody,
 }
 
@@ -111,7 +113,7 @@ impl Holder {
     }
 }
 
-/// Only the hash is kept: comparing hashes takes as long for a token that is nearly right as for any other.
+/// The SHA-256 hash of a token. Comparing hashes prevents timing from revealing how close a guess is.
 struct Token([u8; 32]);
 
 impl std::fmt::Debug for Token {
@@ -142,46 +144,46 @@ impl Auth {
         }
     }
 
-    /// From now on these tokens are good, and no others. Who the users are stays with their doorman.
+    /// Replaces all accepted tokens. The user authenticator is not replaced.
     pub fn replace_tokens(&self, keys: Keys) {
         self.strict.write().unwrap_or_else(PoisonError::into_inner).clone_from(&keys.strict);
         *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens(keys);
     }
 
-    /// May the sender change the node?
+    /// Checks that the request carries the operator token.
     pub(super) fn operator(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         if !self.knows(Holder::Operator) {
             return Err(ApiError::forbidden(
-                "no token is configured, so nothing can be changed over HTTP; set `token` or `token_file` in section [http] of the \
-                 agent's configuration, then: systemctl reload mtxfleet",
+                "commands are disabled because no API token is configured. Set `token` or `token_file` in \
+                 the [http] section of the agent's configuration, then run: systemctl reload mtxfleet",
             ));
         }
         self.open(Door::Orders, self.holder(headers))
     }
 
-    /// May the sender report as workers do?
+    /// Checks that the request may submit worker reports.
     pub(super) fn worker(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         let holder = self.holder(headers);
         if holder != Holder::Agent && !self.takes_reports() {
             return Err(ApiError::forbidden(
-                "no token is configured, so nothing is taken from workers over HTTP; set `worker_token` in section [http] of the \
-                 agent's configuration, then: systemctl reload mtxfleet",
+                "worker reports are disabled because no API token is configured. Set `worker_token` in the \
+                 [http] section of the agent's configuration, then run: systemctl reload mtxfleet",
             ));
         }
         self.open(Door::Reports, holder)
     }
 
-    /// Is the sender another agent of the fleet?
+    /// Checks that the request comes from another agent of the fleet.
     pub(super) fn agent(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         self.open(Door::Settings, self.holder(headers))
     }
 
-    /// There is a token with which workers can report.
+    /// Whether a token is configured that workers can use to report.
     pub(crate) fn takes_reports(&self) -> bool {
         self.knows(Holder::Operator) || self.knows(Holder::Worker)
     }
 
-    /// May the sender play this stream's recordings?
+    /// Checks that the request may play the recordings of `stream`.
     pub(super) async fn recordings(
         &self,
         headers: &HeaderMap,
@@ -195,7 +197,7 @@ impl Auth {
                 self.may_watch(doorman, headers, from, stream).await?;
                 Holder::Worker
             }
-            // Whoever comes from some networks needs none.
+            // Clients on some networks are allowed without credentials.
             (Holder::Nobody, Some(doorman)) if doorman.allows_here(&question()).await => Holder::User,
             (Holder::Stranger, Some(doorman)) if self.is_user(doorman, &question(), from).await => Holder::User,
             (holder, _) => holder,
@@ -203,16 +205,16 @@ impl Auth {
         let is_asked = doorman.is_some();
         if !matches!(holder, Holder::Agent | Holder::User) && !is_asked && !self.takes_reports() {
             return Err(ApiError::forbidden(
-                "no token is configured, so no recordings are given over HTTP; set `worker_token` in section [http] of the agent's \
-                 configuration, then: systemctl reload mtxfleet",
+                "recordings are disabled because no API token is configured. Set `worker_token` in the \
+                 [http] section of the agent's configuration, then run: systemctl reload mtxfleet",
             ));
         }
-        // Browsers then ask their users for a name and a password.
+        // The Basic challenge makes browsers prompt for a user name and password.
         let asking = |refused: ApiError| refused.with_header("www-authenticate", "Basic realm=\"mtxfleet\"");
         self.open(Door::Recordings, holder).map_err(|refused| if is_asked { asking(refused) } else { refused })
     }
 
-    /// Of who has a worker's token.
+    /// In strict mode, checks that a client with the worker token also has credentials that may read `stream`.
     async fn may_watch(
         &self,
         doorman: &Doorman,
@@ -233,7 +235,7 @@ impl Auth {
             asked.token = token.into_owned();
         }
         asked.rest.insert("query".to_owned(), query.into());
-        // It waits to be asked for its login, which is no wrong one.
+        // The worker sends its credentials only after a challenge, so this first attempt does not count as a failure.
         let is_first = text(LOGIN_HEADER) == Some("") && query.is_empty();
         if if is_first { doorman.allows_here(&asked).await } else { self.is_user(doorman, &asked, from).await } {
             return Ok(());
@@ -241,9 +243,9 @@ impl Auth {
         if !is_first {
             self.count(Door::Recordings, Holder::Worker, false);
         }
-        let why = "in this fleet it opens the recordings of streams that the worker's login may watch, and no others; a library of \
-                   an earlier release shows no login";
-        // A worker is to show its login beside its token.
+        let why = "this fleet lets a worker fetch recordings only of streams that its credentials may read. Older \
+         releases of the worker library do not send credentials";
+        // This header asks the worker to send its credentials along with its token.
         Err(ApiError::unauthorised(why).with_header(LOGIN_HEADER, "wanted"))
     }
 
@@ -290,22 +292,23 @@ impl Auth {
         self.count(door, holder, opens);
         if opens && door != Door::Orders && holder == Holder::Operator && !self.warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "a worker has http.token, with which it could order drains; give workers http.worker_token instead"
+                "a worker is using http.token, which also allows it to drain nodes. Give workers \
+                 http.worker_token instead"
             );
         }
         match holder {
             _ if opens => Ok(()),
             Holder::Nobody => {
-                Err(ApiError::unauthorised("this needs a token: send the header `Authorization: Bearer TOKEN`"))
+                Err(ApiError::unauthorised("a token is required: send the header `Authorization: Bearer TOKEN`"))
             }
             Holder::Worker | Holder::Agent if door == Door::Orders => Err(ApiError::unauthorised(
-                "orders need `http.token` of the agent's configuration; this is another token",
+                "this token cannot issue commands: use `http.token` from the agent's configuration",
             )),
-            _ => Err(ApiError::unauthorised("the token is not the one in this agent's configuration")),
+            _ => Err(ApiError::unauthorised("the token does not match this agent's configuration")),
         }
     }
 
-    /// Who came to which door.
+    /// Returns the collector for the authentication counters.
     pub(super) fn collector(self: &Arc<Self>) -> Collector {
         let auth = Arc::clone(self);
         Box::new(move || {
@@ -319,7 +322,7 @@ impl Auth {
     }
 }
 
-/// An empty token is none: nobody is let in by sending nothing.
+/// Hashes the tokens. Empty tokens are dropped, so that an empty header never authenticates.
 fn tokens(keys: Keys) -> Vec<(Holder, Token)> {
     let of = |holder: Holder, tokens: Vec<String>| {
         tokens.into_iter().filter(|text| !text.is_empty()).map(move |text| (holder, Token::new(&text)))
@@ -328,13 +331,13 @@ fn tokens(keys: Keys) -> Vec<(Holder, Token)> {
     ours.chain(of(Holder::Agent, keys.agents)).collect()
 }
 
-/// Scheme and credential.
+/// Splits an authorization header into its scheme and value.
 fn credential<'a>(headers: &'a HeaderMap, name: &str) -> Option<(&'a str, &'a str)> {
     let (scheme, sent) = headers.get(name)?.to_str().ok()?.split_once(' ')?;
     Some((scheme, sent.trim()))
 }
 
-/// As MediaMTX asks for its own playback server.
+/// Builds the same authentication request that MediaMTX sends for its own playback server.
 fn question(credential: Option<(&str, &str)>, from: Option<IpAddr>, stream: &StreamName) -> Question {
     let mut question = Question {
         ip: from.map(|address| address.to_canonical().to_string()).unwrap_or_default(),
@@ -359,7 +362,7 @@ fn question(credential: Option<(&str, &str)>, from: Option<IpAddr>, stream: &Str
 figures! {
     FIGURES;
     counter LOGINS = "mtxfleet_http_logins_total",
-        "Requests to this agent that need a credential, and whose it was. Labels: `door`: `orders`, `reports`, \
-         `recordings`, `settings`; `as`: `operator`, `worker`, `agent`, `user`, `unknown`, `none`; `answer`: `allowed`, \
-         `refused`.";
+        "Requests to this agent that required credentials, by endpoint group, kind of client and result. \
+         Labels: `door`: `orders`, `reports`, `recordings`, `settings`; `as`: `operator`, `worker`, \
+         `agent`, `user`, `unknown`, `none`; `answer`: `allowed`, `refused`.";
 }

@@ -1,6 +1,7 @@
-//! What other agents saw of cameras before this one started: the oldest are asked for their records, once.
+//! Fetches camera availability history from the longest-running agents, once, at startup.
 //!
-//! An agent that was launched in the afternoon would else take each camera that leaves in the evening for one that died.
+//! Without this history, an agent started in the afternoon would report every camera that is routinely switched off in
+//! the evening as failed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,15 +15,15 @@ use tokio::sync::{mpsc, watch};
 use super::recordings::fetch;
 use super::{Days, Snapshot};
 
-/// Whoever hears one other node hears the rest within moments.
+/// How long to wait after discovering the first other node. Gossip delivers the remaining nodes within this time.
 const HEARD_ALL: Duration = Duration::from_secs(3);
-/// One of them may have been cut off when it started itself.
+/// The number of agents to fetch from. One is not enough, because it may have been partitioned when it started.
 const ENOUGH: usize = 3;
 const WITHIN: Duration = Duration::from_secs(10);
-/// Some times what 4,000 streams take.
+/// Several times the size of the history of 4,000 streams.
 const LONGEST: usize = 32 << 20;
 
-/// Waits for others to be heard, however long that takes.
+/// Waits, without a timeout, until other agents are known, then sends their availability records to `learned`.
 pub async fn from_others(
     client: reqwest::Client,
     snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -38,12 +39,12 @@ pub async fn from_others(
                     return;
                 }
             }
-            Err(why) => tracing::debug!(agent, why, "it says nothing of the cameras before this agent's start"),
+            Err(why) => tracing::debug!(agent, why, "cannot fetch availability history from this agent"),
         }
     }
 }
 
-/// What the status page shows of the last day, as the oldest of the others has it.
+/// Fetches the status page's 24-hour history from the longest-running agent that responds.
 pub async fn last_day(client: reqwest::Client, snapshots: watch::Receiver<Arc<Snapshot>>, days: Days) {
     for agent in others(snapshots).await.iter().take(ENOUGH) {
         if let Ok(page) = read(&client, agent, "/page.json").await {
@@ -52,7 +53,8 @@ pub async fn last_day(client: reqwest::Client, snapshots: watch::Receiver<Arc<Sn
     }
 }
 
-/// Once all have been heard; none where the agent ends before.
+/// Waits until the other agents have been discovered and returns their URLs. Returns an empty list if this agent stops
+/// first.
 async fn others(mut snapshots: watch::Receiver<Arc<Snapshot>>) -> Vec<String> {
     if snapshots.wait_for(|seen| !oldest_first(seen).is_empty()).await.is_ok() {
         tokio::time::sleep(HEARD_ALL).await;
@@ -60,7 +62,7 @@ async fn others(mut snapshots: watch::Receiver<Arc<Snapshot>>) -> Vec<String> {
     oldest_first(&snapshots.borrow())
 }
 
-/// Where the other agents are that live.
+/// Returns the URLs of the other live agents, longest-running first.
 fn oldest_first(seen: &Snapshot) -> Vec<String> {
     let others = seen.fleet.members.iter().filter(|member| member.node != seen.fleet.seen_by);
     let alive = others.filter(|member| member.liveness == Liveness::Alive);

@@ -1,5 +1,5 @@
-//! Room for long answers. Who takes one slowly holds it, and by then others hold newer ones: so all that there are, kept for the next
-//! who asks or on their way, are counted.
+//! Limits the memory held by large HTTP responses. A slow client keeps its response alive while newer ones are built,
+//! so cached and in-flight responses count against one budget.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,18 +11,17 @@ use serde::Serialize;
 
 use super::error::ApiError;
 
-/// Shorter ones are not counted: there are no more of them than connections.
+/// Smaller responses are exempt, because the connection limit already bounds them.
 const LONG: usize = 64 * 1024;
 
-/// Clones share it.
+/// The memory budget for large responses. Clones share the same budget.
 #[derive(Debug, Clone)]
 pub(super) struct Budget {
-    /// Bytes.
     at_most: usize,
     taken: Arc<AtomicUsize>,
 }
 
-/// Counted until the last who takes it is done.
+/// A response body that counts against the budget until its last reference is dropped.
 struct Counted {
     answer: Vec<u8>,
     budget: Budget,
@@ -33,30 +32,32 @@ impl Budget {
         Self { at_most, taken: Arc::default() }
     }
 
+    /// Charges a response body to the budget.
+    ///
     /// # Errors
-    /// When others hold too much.
+    /// Fails with status 503 if the budget is exhausted.
     pub(super) fn hold(&self, answer: Vec<u8>) -> Result<Bytes, ApiError> {
         if answer.len() < LONG {
             return Ok(answer.into());
         }
         let before = self.taken.fetch_add(answer.len(), Ordering::Relaxed);
         let held = Counted { answer, budget: self.clone() };
-        // One alone may be as long as it is.
+        // A single response may exceed the budget if no other is held.
         if before > 0 && before + held.answer.len() > self.at_most {
             return Err(ApiError::unavailable(
-                "others take their answers too slowly to make another long one; try again",
+                "too much memory is held by responses to slow clients, try again later",
             ));
         }
         Ok(Bytes::from_owner(held))
     }
 
-    /// As JSON.
+    /// Serializes a value as JSON and charges it to the budget.
     ///
     /// # Errors
-    /// As [`Self::hold`].
+    /// Fails if the budget is exhausted or serialization fails.
     pub(super) fn write(&self, answer: &impl Serialize) -> Result<Bytes, ApiError> {
         let unwritten =
-            |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("the answer cannot be written: {error}"));
+            |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the response: {error}"));
         self.hold(serde_json::to_vec(answer).map_err(unwritten)?)
     }
 }
@@ -85,9 +86,9 @@ mod tests {
     fn long_answers_that_clients_hold_are_bounded_together() {
         let budget = Budget::new(8 * LONG);
         let ask = |length: usize| budget.hold(vec![0; length]);
-        let held: Vec<Bytes> = (0..8).map(|_| ask(LONG).expect("there is room")).collect();
+        let held: Vec<Bytes> = (0..8).map(|_| ask(LONG).expect("the budget should have room")).collect();
         assert!(ask(LONG).is_err() && ask(LONG - 1).is_ok());
         drop(held);
-        assert!(ask(16 * LONG).is_ok(), "nobody holds any more");
+        assert!(ask(16 * LONG).is_ok(), "the budget should be free again");
     }
 }

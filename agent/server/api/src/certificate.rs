@@ -1,4 +1,4 @@
-//! The certificate of the HTTP API, read again when its files change.
+//! Loads the TLS certificate of the HTTP API, and reloads it when its files change.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,15 +13,15 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio_rustls::TlsAcceptor;
 
-/// Two PEM files.
+/// The paths of a certificate chain and its private key, both in PEM format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateFiles {
-    /// The server's own certificate first, then those that vouch for it.
+    /// The server certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
-/// When each file was written.
+/// The modification times of the certificate file and the key file.
 type Written = [Option<SystemTime>; 2];
 
 #[derive(Debug)]
@@ -31,8 +31,10 @@ struct Current {
 }
 
 impl CertificateFiles {
+    /// Builds a TLS acceptor that follows changes to the files.
+    ///
     /// # Errors
-    /// What is wrong with which file.
+    /// Returns the name of the file that cannot be loaded, and the reason.
     pub fn acceptor(self) -> Result<TlsAcceptor, String> {
         let shown = Mutex::new((self.written(), Arc::new(self.read()?)));
         let current = Arc::new(Current { files: self, shown });
@@ -51,7 +53,7 @@ impl CertificateFiles {
         let chain = CertificateDer::pem_slice_iter(&read(&self.certificate)?).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| fault(&self.certificate, &error))?;
         if chain.is_empty() {
-            return Err(fault(&self.certificate, &"no certificate in it"));
+            return Err(fault(&self.certificate, &"the file contains no certificate"));
         }
         let key = PrivateKeyDer::from_pem_slice(&read(&self.key)?).map_err(|error| fault(&self.key, &error))?;
         CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(|error| fault(&self.key, &error))
@@ -59,16 +61,16 @@ impl CertificateFiles {
 }
 
 impl ResolvesServerCert for Current {
-    /// Two looks at the disk: a page opens few connections.
+    /// Checks both files on every handshake. This is cheap enough, because browsers open few connections.
     fn resolve(&self, _client: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let written = self.files.written();
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         if shown.0 != written {
             match self.files.read() {
                 Ok(key) => *shown = (written, Arc::new(key)),
-                // Half of a renewal: the other file comes in a moment.
+                // A renewal may have replaced only one of the two files so far.
                 Err(fault) => {
-                    tracing::warn!(fault, "the certificate of the HTTP API cannot be read again; the old one is shown")
+                    tracing::warn!(fault, "cannot reload the HTTP API certificate, keeping the previous one")
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! What drains came to, as metrics.
+//! Converts the totals of this node's drains into Prometheus metrics.
 
 use mtxfleet_node::drain::totals::{PHASE_BUCKETS, PhaseTimes, Totals};
 use mtxfleet_sys::figures;
@@ -10,16 +10,17 @@ use super::metrics::{Sample, family, label};
 figures! {
     FIGURES;
     counter DRAINS = "mtxfleet_drains_total",
-        "Drains of this node that are over, since its agent started. Labels: `outcome`: `completed`, `cancelled`.";
+        "Drains of this node that have ended since the agent started. Labels: `outcome`: `completed`, \
+         `cancelled`.";
     counter CONNECTIONS = "mtxfleet_drain_connections_total",
-        "Connections that ended in a drain; a `reader` is an RTSP reader without the library. A worker that \
-         `left` went with a camera that publishes. Labels: `of`: `worker`, `reader`, `viewer`; `how`: `moved`, \
-         `left`, `cut`.";
+        "Connections that ended during a drain. A `reader` is an RTSP client that does not use the worker \
+         library. A worker counts as `left` if its connection ended together with that of a publishing \
+         camera. Labels: `of`: `worker`, `reader`, `viewer`; `how`: `moved`, `left`, `cut`.";
     counter LOST = "mtxfleet_drain_lost_packets_total",
-        "RTP packets that workers lost by drains of this node, by their own word.";
+        "RTP packets that workers reported as lost during drains of this node.";
     counter MISSED = "mtxfleet_drain_missed_frames_total",
-        "Frames that workers missed by drains of this node. Of cameras that publish: not sent while they changed \
-         nodes, or passed before a worker read again.";
+        "Frames that workers missed during drains of this node, because a publishing camera was \
+         reconnecting or the worker had not yet resumed reading.";
 }
 pub(super) fn samples(totals: &Totals) -> Vec<Sample> {
     let ended = |whose: &str, how: &str, count: u64| CONNECTIONS.labelled(&[("of", whose), ("how", how)], count as f64);
@@ -38,7 +39,7 @@ pub(super) fn samples(totals: &Totals) -> Vec<Sample> {
 }
 
 pub(super) fn phases(totals: &Totals) -> MetricFamily {
-    let help = "How long each phase of this node's drains took.";
+    let help = "Duration of each phase of this node's drains.";
     let mut family = family("mtxfleet_drain_phase_duration_seconds", help, MetricType::HISTOGRAM);
     for (phase, times) in Phase::ALL.iter().zip(&totals.phases) {
         let mut point = Point::from_label(vec![label(("phase", phase.name().replace([' ', '-'], "_")))]);

@@ -1,4 +1,5 @@
-//! `GET /v1/events`: who listens, and to what.
+//! The handler for `GET /v1/events`. It parses the client's filter and replay position, and subscribes the client to
+//! the event feed.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,20 +25,22 @@ use super::feed::{Listener, REPLAYED, Replay};
 use super::routes::AppState;
 use super::serve::Remote;
 
-/// An agent that has heard no other node for so long cannot say who drains.
+/// After this long without contact with another node, the agent closes workers' event streams, because it cannot notify
+/// them of drains.
 const ALONE_FOR: Duration = Duration::from_secs(10);
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// In the place of the names: a process with too many workers to name them.
+/// The value of `workers` for a process that has too many workers to list.
 const ANY: &str = "*";
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(super) struct EventsQuery {
-    /// Past events to tell first, all that are kept without it. With `Last-Event-ID` it is not looked at.
+    /// The number of past events to send first. By default, all retained events are sent. Ignored if `Last-Event-ID` is
+    /// set.
     replay: Option<usize>,
-    /// Names of workers, with commas between them, 100 at most: only what a program with these needs is told, with no legs but
-    /// theirs, and of the past the last minute. `*` for more: everything is told.
+    /// A comma-separated list of up to 100 worker names. The stream then contains only the events and legs that concern
+    /// these workers, and replays at most the last minute. A process with more workers sends `*` to receive all events.
     workers: Option<String>,
 }
 
@@ -48,12 +51,12 @@ pub(super) async fn events(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let Query(query) = query.map_err(|_| {
-        ApiError::bad("`replay` is the number of past events to send first, 0 to 256; `workers` are names")
+        ApiError::bad("invalid query: `replay` must be a number from 0 to 256, and `workers` a list of worker names")
     })?;
     let of_workers = query.workers.is_some();
     let workers = query.workers.as_deref().filter(|names| *names != ANY).map(named).transpose();
     let workers =
-        workers.map_err(|()| ApiError::bad("`workers` are 1 to 100 names of workers, with commas between them"))?;
+        workers.map_err(|()| ApiError::bad("`workers` must be a comma-separated list of 1 to 100 worker names"))?;
     let last_seen = headers.get("last-event-id").and_then(|value| value.to_str().ok());
     let replay = match (query.replay, last_seen) {
         (_, Some(id)) => Replay::After(id.to_owned()),
@@ -62,11 +65,11 @@ pub(super) async fn events(
     };
     let from = remote.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |Extension(Remote(address))| address);
     let events = app.feed.subscribe(Listener { from, replay, workers }).ok_or_else(|| {
-        ApiError::unavailable("too many clients of /v1/events here; ask another agent, or read the events from Redis")
+        ApiError::unavailable("this agent has too many /v1/events clients: use another agent, or read the events from Redis")
     })?;
     let shown = app.snapshot.clone();
     let alone = async move { if of_workers { hears_nobody(shown).await } else { std::future::pending().await } };
-    // Its workers find another agent, or come back.
+    // Ending the stream makes the workers reconnect, possibly to another agent.
     let events = events.take_until(alone);
     Ok(([(header::CONTENT_TYPE, "text/event-stream")], Body::from_stream(events)).into_response())
 }
@@ -76,7 +79,8 @@ fn named(workers: &str) -> Result<BTreeSet<WorkerId>, ()> {
     if workers.len() > MOST_NAMED { Err(()) } else { Ok(workers) }
 }
 
-/// Ends when this agent has heard no other node of its fleet for [`ALONE_FOR`], if there is to be one.
+/// Completes once this agent has been without contact with the rest of its fleet for [`ISOLATION_TIMEOUT`]. Never
+/// completes in a single-node fleet.
 pub(super) async fn hears_nobody(shown: watch::Receiver<Arc<Snapshot>>) {
     let mut alone = Duration::ZERO;
     while alone < ALONE_FOR {

@@ -1,4 +1,4 @@
-//! A node that has something of everything, for tests, those of other crates too.
+//! Test fixtures with every part of a snapshot filled in. Tests in other crates use them too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub fn node() -> NodeId {
     NodeId::new("d1").expect("id")
 }
 
-/// Of a fleet whose settings nobody changes.
+/// Returns a handle to fleet settings that never change.
 pub fn settings_handle() -> SettingsHandle {
     install_crypto();
     let api = "http://127.0.0.1:9".parse().expect("a URL");
@@ -32,7 +32,7 @@ pub fn settings_handle() -> SettingsHandle {
         own: watch::channel(Vec::new()).1,
         key: ClusterKey::new([15; 32]),
         mediamtx: Arc::new(MediaMtx::new(server).expect("valid")),
-        doorman: Arc::new(Doorman::new(None, Vec::new()).expect("made")),
+        doorman: Arc::new(Doorman::new(None, Vec::new()).expect("created")),
     }
 }
 

@@ -1,4 +1,5 @@
-//! Events for server-sent events (WHATWG HTML, section 9.2): the last ones kept, new ones handed to every client.
+//! The event feed behind `GET /v1/events`, in the server-sent events format (WHATWG HTML, section 9.2). It broadcasts
+//! new events to all clients and retains recent ones for replay.
 
 mod frame;
 
@@ -18,22 +19,22 @@ use tokio::time::Instant;
 use self::frame::Frame;
 use super::places::{ClientLimit, Permit};
 
-/// Events that a client coming back, or coming late, is told again.
+/// The number of recent events retained for clients that reconnect or connect late.
 pub const REPLAYED: usize = 256;
 
-/// A worker process is told no older ones again: they cannot name a leg that it still has.
+/// Older events are not replayed to worker processes, because they cannot concern a leg that is still open.
 const LOOK_BACK: Duration = Duration::from_secs(60);
 
-/// A client this many events behind is dropped; it comes back with `Last-Event-ID` and misses nothing.
+/// A client that lags by this many events is disconnected. It can reconnect with `Last-Event-ID` without missing any.
 const BEHIND_AT_MOST: usize = 256;
 
-/// Clients at a time: worker processes, each with one connection. Some 20 KiB each.
+/// The maximum number of clients. Each worker process uses one connection, which costs about 20 KiB.
 const CLIENTS: usize = 1024;
 
-/// A comment is sent this often when there is nothing else, so that both ends notice a dead connection.
+/// An idle stream gets a comment at this interval, so that both ends can detect a dead connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// Where events go in and clients come for them. Cheap to clone.
+/// Distributes published events to subscribed clients. Clones share the same feed.
 #[derive(Debug, Clone)]
 pub struct EventFeed {
     ring: Arc<Mutex<VecDeque<Arc<Frame>>>>,
@@ -55,26 +56,26 @@ impl Default for EventFeed {
     }
 }
 
-/// What a new client is told of the past.
+/// Selects the past events to send to a new client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Replay {
-    /// Those after this one; all kept, when it is not among them any more.
+    /// The events after the one with this ID, or all retained events if that one is no longer retained.
     After(String),
-    /// The last so many.
+    /// The given number of most recent events.
     Last(usize),
 }
 
-/// Who wants to be told.
+/// The parameters of a new subscription.
 #[derive(Debug)]
 pub(super) struct Listener {
     pub from: IpAddr,
     pub replay: Replay,
-    /// Of a worker process, which hears of these alone; `None`: everything.
+    /// Restricts the feed to events that concern these workers. `None` selects all events.
     pub workers: Option<BTreeSet<WorkerId>>,
 }
 
 impl EventFeed {
-    /// Hands the event to every client. Never waits.
+    /// Sends the event to every client, without blocking.
     pub fn publish(&self, event: &FleetEvent) {
         for frame in Frame::of(event).into_iter().map(Arc::new) {
             let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
@@ -82,13 +83,14 @@ impl EventFeed {
                 ring.pop_front();
             }
             ring.push_back(Arc::clone(&frame));
-            // Under the same lock, so that a client that comes now gets it exactly once. No client is no error.
+            // Send while holding the lock, so that a client subscribing concurrently gets the event exactly once.
+            // Having no receivers is not an error.
             let _ = self.sender.send(frame);
             self.published.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// `None` when there are too many clients.
+    /// Returns the client's event stream, or `None` if the client limit has been reached.
     pub(super) fn subscribe(
         &self,
         listener: Listener,
@@ -105,7 +107,8 @@ impl EventFeed {
             workers.as_ref().is_none_or(is_theirs)
         };
         let mut waiting: VecDeque<_> = ring.iter().skip(skip).filter(is_told).cloned().collect();
-        // Of their own: a large drain elsewhere would leave nothing of them.
+        // Apply the count after filtering. Otherwise the events of a large drain elsewhere could displace all relevant
+        // ones.
         if let Replay::Last(count) = replay {
             waiting.drain(..waiting.len().saturating_sub(count));
         }
@@ -115,7 +118,7 @@ impl EventFeed {
             let bytes = client.next().await?;
             Some((Ok(bytes), client))
         });
-        // A first comment makes proxies and clients see the response's start at once.
+        // An initial comment makes proxies and clients see the start of the response immediately.
         let opening = Ok(Bytes::from_static(b": mtxfleet events\n\n"));
         Some(stream::once(std::future::ready(opening)).chain(events))
     }
@@ -128,7 +131,7 @@ impl EventFeed {
         self.published.load(Ordering::Relaxed)
     }
 
-    /// Clients dropped since they were too slow.
+    /// Returns the number of clients that were disconnected for lagging.
     pub(super) fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
@@ -143,7 +146,7 @@ struct Client {
 }
 
 impl Client {
-    /// `None` ends the response.
+    /// Returns the next chunk to send, or `None` to end the response.
     async fn next(&mut self) -> Option<Bytes> {
         let quiet = Instant::now() + KEEP_ALIVE;
         loop {
@@ -151,7 +154,7 @@ impl Client {
                 Some(frame) => frame,
                 None => match tokio::time::timeout_at(quiet, self.new.recv()).await {
                     Ok(Ok(frame)) => frame,
-                    // It is too far behind: the feed that it holds is never closed.
+                    // The client has lagged. The channel cannot be closed, because `self.feed` holds a sender.
                     Ok(Err(_)) => {
                         self.feed.dropped.fetch_add(1, Ordering::Relaxed);
                         return None;

@@ -1,4 +1,5 @@
-//! `/v1/settings`: the fleet's settings, for operators; and for other agents what they lack of them.
+//! The `/v1/settings` routes. Operators use them to read and change the fleet settings, and agents use them to fetch
+//! versions that they lack.
 
 pub mod exchange;
 
@@ -24,35 +25,35 @@ use super::error::ApiError;
 use super::orders::{Order, answered, busy};
 use super::routes::AppState;
 
-/// Bytes of a text: some thousand cameras and users.
+/// The size limit for the settings text. It is enough for several thousand cameras and users.
 pub const LONGEST: usize = 1 << 20;
 
-/// JSON may need two bytes for one of the text.
+/// JSON escaping can double the size of the text.
 const BODY: usize = 2 * LONGEST;
 
-/// A disk that hangs is waited for, and then the configuration is read.
+/// Long enough to wait out a stalled disk write and then reload the configuration.
 const ANSWER_WITHIN: Duration = Duration::from_secs(9);
 
-/// Somebody wants other settings.
+/// A request to change the fleet settings, with the channel for the reply.
 pub type SettingsRequest = (SettingsOrder, oneshot::Sender<Result<SettingsVersion, SettingsRefusal>>);
 
-/// Nothing has changed.
+/// The reason why a change was rejected. The settings are unchanged.
 #[derive(Debug)]
 pub enum SettingsRefusal {
     Outdated(Outdated),
-    /// All that is wrong, one line each.
+    /// The validation errors, one per line.
     Wrong(String),
 }
 
-/// What is served of them, and to whom a change goes.
+/// The API's access to the fleet settings, for reading and changing them.
 #[derive(Debug, Clone)]
 pub struct SettingsHandle {
     pub history: watch::Receiver<Arc<History>>,
     pub changes: mpsc::Sender<SettingsRequest>,
-    /// Keys in whose place this node's own file says something.
+    /// The keys that this node's configuration file overrides.
     pub own: watch::Receiver<Vec<String>>,
     pub key: ClusterKey,
-    /// Who knows who is connected, and who may be.
+    /// Used with the authenticator to list connected clients that lack valid credentials.
     pub mediamtx: Arc<MediaMtx>,
     pub doorman: Arc<Doorman>,
     pub revocations: Arc<Revocations>,
@@ -61,33 +62,33 @@ pub struct SettingsHandle {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Which {
-    /// Number or name of a version; the newest without it.
+    /// The number or name of a version. Defaults to the latest.
     version: Option<String>,
 }
 
 pub(super) fn add_to(api: &mut Routes) {
     api.get("/v1/settings", show)
-        .says("The fleet's settings, with the passwords in them.")
+        .says("Returns the fleet settings, including passwords.")
         .needs(Login::Operator)
         .asks::<Which>()
         .gives::<SettingsView>()
         .fails(&[StatusCode::NOT_FOUND]);
     api.post("/v1/settings", change)
-        .says("Changes the fleet's settings, on all nodes; refused where they are wrong, or were changed meanwhile.")
+        .says("Changes the fleet settings on all nodes. Fails if they are invalid or were changed in the meantime.")
         .needs(Login::Operator)
         .takes::<SettingsOrder>()
         .gives::<SettingsVersion>()
         .fails(&[StatusCode::CONFLICT, StatusCode::UNPROCESSABLE_ENTITY]);
     api.get("/v1/settings/history", all_versions)
-        .says("Who changed the fleet's settings, when and why, the newest first.")
+        .says("Lists the versions of the fleet settings, newest first, with author, time and reason.")
         .needs(Login::Operator)
         .gives::<Vec<SettingsVersion>>();
     api.get("/v1/strangers", strangers)
-        .says("Who is connected to this node and has no login that would let it in again.")
+        .says("Lists the clients connected to this node that would be rejected if they reconnected.")
         .needs(Login::Operator)
         .gives::<Vec<StrangerView>>();
     api.post(exchange::ADDRESS, versions)
-        .says("Versions of the settings that another agent lacks, sealed with the cluster key.")
+        .says("Returns the settings versions that the calling agent lacks, encrypted with the cluster key.")
         .needs(Login::Agent)
         .takes::<exchange::KnownVersions>()
         .gives_other("application/octet-stream");
@@ -98,9 +99,9 @@ fn history(app: &AppState) -> Arc<History> {
 }
 
 async fn show(app: AppState, query: Result<Query<Which>, QueryRejection>) -> Result<Json<SettingsView>, ApiError> {
-    let Query(Which { version }) = query.map_err(|_| ApiError::bad("there is `version`, a number or a name"))?;
+    let Query(Which { version }) = query.map_err(|_| ApiError::bad("invalid query: the only parameter is `version`, a number or a name"))?;
     let history = history(&app);
-    let unknown = |name| ApiError::not_found(format!("there is no version {name}; GET /v1/settings/history has all"));
+    let unknown = |name| ApiError::not_found(format!("version {name} does not exist: GET /v1/settings/history lists all versions"));
     let found = match &version {
         Some(name) => Some(history.find(name).ok_or_else(|| unknown(name))?),
         None => history.newest(),
@@ -111,7 +112,7 @@ async fn show(app: AppState, query: Result<Query<Which>, QueryRejection>) -> Res
 }
 
 async fn change(app: AppState, Order(order): Order<SettingsOrder, BODY>) -> Result<Json<SettingsVersion>, ApiError> {
-    let help = "GET /v1/settings/history says whether it holds";
+    let help = "check GET /v1/settings/history to see whether the change took effect";
     match answered(&app.settings.changes, |answer| (order, answer), ANSWER_WITHIN, help).await? {
         Ok(version) => Ok(Json(version)),
         Err(SettingsRefusal::Outdated(why)) => Err(ApiError::conflict(why.to_string())),

@@ -1,4 +1,5 @@
-//! The HTTP API: `docs/ref/http-api.md`.
+//! The agent's HTTP API, documented in `docs/ref/http-api.md`. It serves the node's state, metrics, events, recordings
+//! and the status page, and passes operators' commands to the event loop.
 //!
 //! ```text
 //!  event loop -- watch<Arc<Snapshot>> ---> reads   (/readyz /metrics /v1/health /v1/node /v1/fleet /v1/streams /v1/drain
@@ -6,14 +7,14 @@
 //!             -- EventFeed::publish ----> /v1/events, over server-sent events
 //!  MediaMTX's playback ----------------> /v1/recordings /v1/playback
 //!  the agent's disk -------------------> /v1/availability/record
-//!  Redis, agents, when somebody looks -> /v1/workers, /page.json
-//!             <- mpsc<HttpRequest> ------ orders  (POST and DELETE /v1/drain and /v1/protect, POST /v1/pause, /v1/resume,
+//!  Redis and other agents, on demand --> /v1/workers, /page.json
+//!             <- mpsc<HttpRequest> ------ commands (POST and DELETE /v1/drain and /v1/protect, POST /v1/pause, /v1/resume,
 //!                                           /v1/forget, /v1/worker-reports)
-//!             <- mpsc<ReloadOrder> -------- POST /v1/reload, to whoever reads the configuration
-//!             <- mpsc<SettingsRequest> ---- POST /v1/settings, to whoever keeps the fleet's settings
+//!             <- mpsc<ReloadRequest> ---- POST /v1/reload, to the configuration loader
+//!             <- mpsc<SettingsRequest> -- POST /v1/settings, to the fleet settings task
 //! ```
-//! Reads never ask the event loop anything: they show the newest snapshot, or what Redis, MediaMTX and the disk keep. Every client is
-//! bounded in connections, in bytes and in time.
+//! Read requests never wait for the event loop. They are served from the latest snapshot, or from Redis, MediaMTX or
+//! the disk. Every client is subject to limits on connections, bytes and time.
 
 mod access;
 mod amplification;
@@ -76,50 +77,50 @@ use crate::workers::WorkerRecords;
 #[derive(Debug, Clone)]
 pub struct HttpSettings {
     pub listen: SocketAddr,
-    /// Shown there to the fleet's other machines, which begin with TLS.
+    /// The certificate presented on `listen` to other fleet machines, which connect with TLS.
     pub identity: mtxfleet_tls::Identity,
-    /// The same through TLS, for people.
+    /// An optional additional listener that serves the same API over TLS, for browsers and operators.
     pub tls: Option<(SocketAddr, CertificateFiles)>,
     pub keys: Keys,
     pub playback: PlaybackSettings,
-    /// `None`: the fleet has no registry.
+    /// Access to the worker records in Redis. `None` if the fleet has no registry.
     pub workers: Option<RecordsInRedis>,
-    /// The record of availability.
+    /// The file that stores the availability history.
     pub record: PathBuf,
-    /// To whoever reads the configuration.
+    /// The channel to the task that reloads the configuration.
     pub reloads: mpsc::Sender<ReloadOrder>,
-    /// The fleet's settings.
     pub settings: SettingsHandle,
 }
 
-/// Somebody wants the configuration read again, and waits for what came of it: the errors of a file that is refused.
+/// A request to reload the configuration. The reply is the result of the reload, or the errors in a rejected file.
 pub type ReloadOrder = oneshot::Sender<Result<ReloadView, String>>;
 
-/// What the API shows, as the event loop last knew it.
+/// The state that the API serves, as last published by the event loop.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Snapshot {
     pub node: MemberView,
     pub fleet: FleetView,
     pub health: HealthView,
-    /// Streams of all nodes, by node: shared with whoever reported them, since a copy would cost more than most events.
+    /// The streams of all nodes, by node. The lists are shared, because copying them would cost more than handling most
+    /// events.
     pub streams: Vec<(NodeId, Arc<[StreamReport]>)>,
-    /// The drain under way, or the last one.
+    /// The current drain, or else the most recent one.
     pub drain: Option<DrainView>,
-    /// Of all drains of this node since its agent started.
+    /// Totals over all drains of this node since the agent started.
     pub drained: Totals,
-    /// Whether this node can take new sessions, and if not, why.
+    /// Whether this node can accept new sessions, with the reasons if it cannot.
     pub ready: Result<(), Vec<String>>,
     pub orchestrators: Vec<OrchestratorView>,
-    /// Of both roles, as many as are known here, the newest last.
+    /// The known scaling decisions for both roles, oldest first.
     pub decisions: Vec<Arc<DecisionView>>,
-    /// Decisions of this node since its agent started: by rule and outcome.
+    /// The number of decisions that this agent has made since it started, by rule and outcome.
     pub decided: Vec<(String, &'static str, u64)>,
-    /// Reckoned once a minute.
+    /// Recomputed once a minute.
     pub availability: Arc<AvailabilityView>,
 }
 
 impl Snapshot {
-    /// For programs.
+    /// Returns the streams of all nodes, as served by `GET /v1/streams`.
     pub fn stream_views(&self) -> Vec<StreamView> {
         self.streams_with_silent(false)
     }
@@ -132,7 +133,7 @@ impl Snapshot {
         silent_cameras::among(self.streams.iter().flat_map(views).collect(), &self.fleet, owned)
     }
 
-    /// What is shown until the event loop has looked for the first time.
+    /// Returns the snapshot that is served until the event loop publishes its first one.
     pub fn starting(cluster: &str, node: &NodeId, at: UnixMillis) -> Self {
         Self {
             node: MemberView {
@@ -159,7 +160,7 @@ impl Snapshot {
     }
 }
 
-/// What somebody wants from the node. An answer that does not come within 5 s is a 503 to the client.
+/// A command for the event loop. If the reply takes longer than 5 s, the client gets a 503 response.
 #[derive(Debug)]
 pub enum HttpRequest {
     Drain {
@@ -169,50 +170,50 @@ pub enum HttpRequest {
     Undrain {
         answer: oneshot::Sender<Result<DrainView, DrainRefusal>>,
     },
-    /// Pause a role, or resume it.
+    /// Pauses or resumes autoscaling for a role.
     Control {
         order: ControlOrder,
         paused: bool,
         answer: oneshot::Sender<Control>,
     },
-    /// Replace all machines of a role, or no more of them.
+    /// Starts or stops the replacement of all machines of a role.
     Renew {
         order: RenewalOrder,
         answer: oneshot::Sender<Control>,
     },
-    /// Keep this node, or no longer.
+    /// Turns scale-in protection for this node on or off.
     Protect {
         protected: bool,
         answer: oneshot::Sender<MemberView>,
     },
-    /// Miss a camera no more.
+    /// Stops reporting a camera as missing.
     Forget {
         stream: StreamName,
         answer: oneshot::Sender<Forgotten>,
     },
-    /// From a worker that does not reach Redis, to any agent.
+    /// A report from a worker that cannot reach Redis. Workers may send these to any agent.
     WorkerReport(WorkerReport),
 }
 
-/// The API listens while this value lives.
+/// A running HTTP server. Dropping it stops the listeners.
 #[derive(Debug)]
 pub struct HttpServer {
     address: SocketAddr,
     tls_address: Option<SocketAddr>,
-    /// Where tokens are replaced while it listens.
+    /// Allows the tokens to be replaced while the server runs.
     pub auth: Arc<Auth>,
-    /// What workers say of themselves.
+    /// The status records that workers publish.
     pub workers: WorkerRecords,
-    /// What the status page shows of the last day.
+    /// The 24-hour history shown on the status page.
     pub days: Days,
     tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
 impl HttpServer {
-    /// Binds and serves on the current tokio runtime.
+    /// Binds the listeners and serves on the current tokio runtime.
     ///
     /// # Errors
-    /// When the address cannot be bound; nothing was started.
+    /// Fails, without starting anything, if an address cannot be bound or the certificate cannot be loaded.
     pub async fn start(
         settings: HttpSettings,
         snapshot: watch::Receiver<Arc<Snapshot>>,
@@ -280,7 +281,7 @@ impl HttpServer {
         Ok(Self { address, tls_address, auth, workers, days, tasks })
     }
 
-    /// Where it listens; the port is a real one when `listen` asked for port 0.
+    /// Returns the bound address, including the assigned port if `listen` specified port 0.
     pub const fn address(&self) -> SocketAddr {
         self.address
     }

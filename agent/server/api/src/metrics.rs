@@ -1,4 +1,4 @@
-//! `/metrics` in Prometheus's text format, made from the snapshot at each scrape. `docs/ref/metrics.md` has them all.
+//! Renders `/metrics` in the Prometheus text format from the current snapshot. `docs/ref/metrics.md` lists all metrics.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -13,7 +13,7 @@ use prometheus::{Encoder, TextEncoder};
 
 use super::{Snapshot, amplification, auth, drains, serve};
 
-/// All that `/metrics` shows: the snapshot's figures and those of the edges that registered.
+/// The source of `/metrics`. It combines the snapshot's metrics with those of registered collectors.
 #[derive(Default)]
 pub struct Metrics {
     collectors: Mutex<Vec<Collector>>,
@@ -26,12 +26,12 @@ impl std::fmt::Debug for Metrics {
 }
 
 impl Metrics {
-    /// From now on `/metrics` shows what `collector` gives. Each new name goes on `docs/ref/metrics.md`.
+    /// Adds a collector's samples to `/metrics`. Every new metric must be listed in `docs/ref/metrics.md`.
     pub fn register_collector(&self, collector: Collector) {
         self.collectors.lock().unwrap_or_else(PoisonError::into_inner).push(collector);
     }
 
-    /// The text of `/metrics`.
+    /// Returns the body of a `/metrics` response.
     pub fn render(&self, snapshot: &Snapshot) -> String {
         let mut samples = of_snapshot(snapshot);
         for collector in self.collectors.lock().unwrap_or_else(PoisonError::into_inner).iter() {
@@ -41,7 +41,7 @@ impl Metrics {
         families.push(drains::phases(&snapshot.drained));
         let mut text = Vec::new();
         if let Err(error) = TextEncoder::new().encode(&families, &mut text) {
-            tracing::error!(%error, "metrics cannot be written");
+            tracing::error!(%error, "cannot encode metrics");
         }
         String::from_utf8(text).unwrap_or_default()
     }
@@ -87,80 +87,83 @@ figures! {
     FIGURES;
     gauge BUILD = "mtxfleet_build_info", "Always 1. Labels: `version`.";
     gauge NODE = "mtxfleet_node_info", "Always 1. Labels: `node`, `cluster`, `role`, `zone`.";
-    gauge STARTED = "mtxfleet_start_time_seconds", "When the agent started, since 1970.";
+    gauge STARTED = "mtxfleet_start_time_seconds", "Start time of the agent, as a Unix timestamp.";
     gauge STATE = "mtxfleet_node_state",
-        "1 for the state this node is in. Labels: `state`: `active`, `draining`, `offline`.";
-    gauge READY = "mtxfleet_node_ready", "1 when this node can take new sessions (`/readyz`).";
-    gauge PHASE = "mtxfleet_drain_phase", "Phase of the drain under way, 1 to 5; 0 when there is none.";
-    gauge PHASE_AGE = "mtxfleet_drain_phase_seconds", "Time in that phase of the drain under way.";
+        "1 for the current state of this node. Labels: `state`: `active`, `draining`, `offline`.";
+    gauge READY = "mtxfleet_node_ready", "1 if this node accepts new sessions (`/readyz`).";
+    gauge PHASE = "mtxfleet_drain_phase", "Phase of the current drain, from 1 to 5, or 0 if the node is not draining.";
+    gauge PHASE_AGE = "mtxfleet_drain_phase_seconds", "Time spent in the current drain phase.";
     gauge CAMERAS = "mtxfleet_cameras",
-        "Streams owned here that are ready, and cameras pulled here that do not answer.";
-    gauge WORKERS = "mtxfleet_workers", "AI workers that read here, each once.";
-    gauge VIEWERS = "mtxfleet_viewers", "Other readers here, members' own pulls not counted.";
+        "Ready streams that this node owns, plus unresponsive cameras that it pulls.";
+    gauge WORKERS = "mtxfleet_workers", "Distinct AI workers reading from this node.";
+    gauge VIEWERS = "mtxfleet_viewers", "Readers on this node other than workers and other nodes.";
     gauge INBOUND = "mtxfleet_inbound_bytes_per_second",
-        "What MediaMTX receives, without cameras that another node has taken over.";
-    gauge OUTBOUND = "mtxfleet_outbound_bytes_per_second", "What MediaMTX sends.";
+        "Traffic received by MediaMTX, excluding cameras that another node has taken over.";
+    gauge OUTBOUND = "mtxfleet_outbound_bytes_per_second", "Traffic sent by MediaMTX.";
     gauge CAPACITY = "mtxfleet_capacity_bytes_per_second",
-        "What this node is meant to send at most, by configuration.";
-    gauge CPU = "mtxfleet_cpu_ratio", "Share of all cores in use.";
-    gauge MEMORY = "mtxfleet_memory_ratio", "Share of memory in use.";
-    gauge DISK = "mtxfleet_disk_free_bytes", "Free where recordings go.";
-    gauge SERVER = "mtxfleet_mediamtx_up", "1 when MediaMTX answers as it should.";
+        "Configured maximum outbound traffic of this node.";
+    gauge CPU = "mtxfleet_cpu_ratio", "CPU utilization across all cores.";
+    gauge MEMORY = "mtxfleet_memory_ratio", "Fraction of memory in use.";
+    gauge DISK = "mtxfleet_disk_free_bytes", "Free space on the recordings disk.";
+    gauge SERVER = "mtxfleet_mediamtx_up", "1 if MediaMTX is responding normally.";
     gauge SAMPLE_AGE = "mtxfleet_sample_age_seconds",
-        "Age of the figures of MediaMTX and of the machine; above 10 s they count no more.";
+        "Age of the latest MediaMTX and machine metrics. They are ignored once older than 10 s.";
     gauge ILL = "mtxfleet_node_ill",
-        "1 for what ails this node. Labels: `ill`: `server`, `api`, `rtsp`, `streams`, `disk`.";
-    gauge RESTARTS = "mtxfleet_mediamtx_restarts", "Times that the agent started MediaMTX again in this illness.";
-    gauge HOPELESS = "mtxfleet_node_hopeless", "1 when this node asks to be replaced.";
-    gauge UNREACHABLE = "mtxfleet_peers_unreachable", "Live nodes whose RTSP port did not answer this one.";
+        "1 for each health check that is failing on this node. Labels: `ill`: `server`, `api`, `rtsp`, \
+         `streams`, `disk`.";
+    gauge RESTARTS = "mtxfleet_mediamtx_restarts", "Restarts of MediaMTX by the agent since the node became unhealthy.";
+    gauge HOPELESS = "mtxfleet_node_hopeless", "1 if this node has asked to be replaced.";
+    gauge UNREACHABLE = "mtxfleet_peers_unreachable", "Live nodes whose RTSP port this node cannot reach.";
     gauge AVAILABILITY = "mtxfleet_availability_ratio",
-        "Share of the time watched in which this node, or a cluster, was available. Labels: `of`: `node`, \
+        "Fraction of the observed time in which this node or a cluster was available. Labels: `of`: `node`, \
          `cluster`; `name`; `window`: `day`, `week`, `month`.";
     gauge PROBLEMS = "mtxfleet_problems",
-        "Whom each problem of the verdict concerns, in the whole fleet as this agent sees it; 0 where there is \
-         none. Labels: `problem`: a heading of the runbook; `severity`: `note`, `warning`, `critical`.";
+        "Number of nodes, streams or other subjects affected by each problem, across the fleet as this \
+         agent sees it. Labels: `problem`: a heading in the runbook; `severity`: `note`, `warning`, \
+         `critical`.";
     gauge REGISTRY = "mtxfleet_registry_reachable",
-        "1 when Redis answers and takes writes; not there where none is configured.";
+        "1 if Redis is reachable and accepts writes. Absent if Redis is not configured.";
     gauge MEMBERS = "mtxfleet_members",
-        "Nodes, itself included. Labels: `role`, `liveness`: `alive`, `suspect`, `dead`.";
-    gauge MEMBER_STATES = "mtxfleet_member_states", "Nodes that are not dead. Labels: `role`, `state`.";
+        "Known nodes, including this one. Labels: `role`, `liveness`: `alive`, `suspect`, `dead`.";
+    gauge MEMBER_STATES = "mtxfleet_member_states", "Nodes that are not dead, by state. Labels: `role`, `state`.";
     gauge REPORT_AGE = "mtxfleet_member_report_age_seconds",
-        "Age of a live node's report by this node's clock; below -1 or above 5, that node's clock is off. Labels: \
-         `node`.";
+        "Age of each live node's report, by this node's clock. A value below -1 or above 5 indicates clock \
+         skew. Labels: `node`.";
     gauge STREAMS = "mtxfleet_streams", "Streams on this node. Labels: `owned`: `true`, `false`.";
-    gauge LISTED = "mtxfleet_inventory_cameras", "Cameras in the inventory in force here.";
+    gauge LISTED = "mtxfleet_inventory_cameras", "Cameras in the inventory that is in effect on this node.";
     gauge INVENTORY_OK = "mtxfleet_inventory_ok",
-        "1 when the newest inventory is in force; 0 when it cannot be read, or some of its entries are left out.";
+        "1 if the latest inventory is in effect, or 0 if it cannot be read or has invalid entries.";
     gauge INVENTORIES = "mtxfleet_inventories",
-        "Different inventories in force on live nodes; more than 1 is a mistake.";
+        "Distinct inventories in effect on live nodes. More than 1 indicates a misconfiguration.";
     gauge PULLED = "mtxfleet_cameras_pulled",
-        "Cameras that this node is to pull. Labels: `state`: `sound`, `unreachable`, `in_the_way`, `refused`.";
-    gauge FLOWING = "mtxfleet_streams_flowing", "Streams on this node whose bytes are growing.";
-    gauge PROTECTED = "mtxfleet_node_protected", "1 when no plan may drain this node.";
+        "Cameras assigned to this node for pulling. Labels: `state`: `sound` (healthy), `unreachable`, \
+         `in_the_way` (path name conflict), `refused`.";
+    gauge FLOWING = "mtxfleet_streams_flowing", "Streams on this node that are receiving data.";
+    gauge PROTECTED = "mtxfleet_node_protected", "1 if this node is protected from being drained by autoscaling.";
     gauge ACTING = "mtxfleet_orchestrator_acting",
-        "1 when this agent orchestrates the role; over a fleet at most one a role. Labels: `role`.";
+        "1 if this agent is the orchestrator for the role. A fleet has at most one per role. Labels: `role`.";
     gauge DRY_RUN = "mtxfleet_orchestrator_dry_run",
-        "1 when the role's orchestrator only decides and records. Labels: `role`.";
-    gauge PAUSED = "mtxfleet_orchestrator_paused", "1 while the role is paused. Labels: `role`.";
-    gauge EPOCH = "mtxfleet_orchestrator_epoch", "Number of the term of the role's orchestrator. Labels: `role`.";
-    gauge PLAN_EPOCH = "mtxfleet_plan_epoch", "Term in which the plan that holds was made. Labels: `role`.";
+        "1 if the role's orchestrator records its decisions without executing them. Labels: `role`.";
+    gauge PAUSED = "mtxfleet_orchestrator_paused", "1 while autoscaling is paused for the role. Labels: `role`.";
+    gauge EPOCH = "mtxfleet_orchestrator_epoch", "Election term of the role's orchestrator. Labels: `role`.";
+    gauge PLAN_EPOCH = "mtxfleet_plan_epoch", "Election term in which the current plan was made. Labels: `role`.";
     gauge PLAN_SIZE = "mtxfleet_plan_nodes",
-        "Nodes that are to serve or to launch, by the plan that holds. Labels: `role`.";
-    gauge PLAN_DRAINS = "mtxfleet_plan_drains", "Nodes that the plan wants drained. Labels: `role`.";
+        "Nodes that should be serving or launching according to the current plan. Labels: `role`.";
+    gauge PLAN_DRAINS = "mtxfleet_plan_drains", "Nodes that the current plan drains. Labels: `role`.";
     gauge WANTED = "mtxfleet_wanted_nodes",
-        "Nodes that the load asked for at the last decision, within the range; above \
-         `mtxfleet_counted_nodes{condition=\"serving\"}` for long: nodes do not come. Labels: `role`.";
+        "Nodes required by the load at the last decision, within the configured range. If this stays above \
+         `mtxfleet_counted_nodes{condition=\"serving\"}`, new nodes are failing to start. Labels: `role`.";
     gauge COUNTED = "mtxfleet_counted_nodes",
-        "Nodes as the last decision counted them. Labels: `role`, `condition`: `serving`, `launching`, \
-         `draining`, `unhealthy`.";
+        "Nodes by condition at the last scaling decision. Labels: `role`, `condition`: `serving`, \
+         `launching`, `draining`, `unhealthy`.";
     counter DISCARDED = "mtxfleet_discarded_packets_total",
-        "Packets that MediaMTX threw away since a reader was too slow.";
+        "Packets that MediaMTX discarded because a reader was too slow.";
     counter DECISIONS = "mtxfleet_decisions_total",
-        "Decisions of this agent, for its own role; some two a second while it acts. Labels: `rule`, `outcome`: \
-         `nothing`, `grow`, `shrink`.";
+        "Scaling decisions made by this agent, about two per second while it is the orchestrator. Labels: \
+         `rule`, `outcome`: `nothing`, `grow`, `shrink`.";
 }
 
-/// All that this crate tells, for the reference.
+/// Returns all metrics that this crate defines, for the generated reference.
 pub fn figures() -> impl Iterator<Item = &'static Metric> {
     let lists = [FIGURES, amplification::FIGURES, auth::FIGURES, drains::FIGURES, serve::FIGURES];
     lists.into_iter().flatten().copied()
@@ -196,7 +199,7 @@ fn running(snapshot: &Snapshot) -> Option<(f64, f64)> {
     Some((f64::from(drain.phase?.number()), drain.seconds_in_phase))
 }
 
-/// All that there is a name for, so that an alert sees one end.
+/// Emits a sample for every kind of problem, even when it is 0, so that alerts can resolve.
 fn problems(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
     for kind in kinds::ALL {
         let found = snapshot.health.problems.iter().find(|problem| problem.problem == kind.id);
@@ -205,7 +208,7 @@ fn problems(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
     }
 }
 
-/// What is unknown is left out, not 0.
+/// Emits this node's metrics. Unknown values are omitted rather than reported as 0.
 fn this_node(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
     let node = &snapshot.node;
     if let Some(facts) = &node.facts {
@@ -294,7 +297,7 @@ fn members(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
     }
 }
 
-/// Of this node and of the clusters. Every agent has those of all nodes and streams, at `/v1/availability`.
+/// Emits the availability of this node and of the clusters. Values for all nodes and streams are at `/v1/availability`.
 fn availability(snapshot: &Snapshot, samples: &mut Vec<Sample>) {
     for line in &snapshot.availability.lines {
         let (of, name) = match &line.of {

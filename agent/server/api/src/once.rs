@@ -1,4 +1,5 @@
-//! Answers made once for all who ask before something changes: in a large fleet one takes milliseconds, and each worker asks.
+//! Caches response bodies until the underlying data changes. In a large fleet, building one takes milliseconds, and
+//! every worker requests the same ones.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,8 +19,8 @@ use super::budget::{Budget, json};
 use super::error::ApiError;
 use crate::workers::FoundWorkers;
 
-/// `/metrics` is made anew after so long, also where the node has nothing new to show: edges count by themselves, and the age of what
-/// MediaMTX said grows.
+/// `/metrics` is rebuilt after this time even if the snapshot is unchanged, because adapters update their counters
+/// independently and sample ages keep growing.
 const FIGURES_FOR: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
@@ -32,7 +33,7 @@ pub(super) struct Answers {
 
 #[derive(Debug)]
 struct Made<S, A> {
-    /// Only to know it again: what is shown no more takes no memory.
+    /// Identifies the source of the cached responses. The reference is weak, so that outdated sources are freed.
     of: Weak<S>,
     answers: BTreeMap<&'static str, A>,
 }
@@ -62,7 +63,7 @@ impl<S, A: Clone> Made<S, A> {
     }
 }
 
-/// Who asks while an answer is made waits for it.
+/// Locks a cache. Concurrent requests wait here while a response is being built.
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -82,12 +83,12 @@ impl Answers {
         lock(&self.of_fleet).once(route, now, |now| self.budget.write(&make(now))).map(json)
     }
 
-    /// `/v1/workers`.
+    /// Returns the response for `/v1/workers`.
     pub(super) fn workers(&self, found: &Arc<FoundWorkers>) -> Result<Response, ApiError> {
         lock(&self.of_workers).once("", found, |found| self.budget.write(&found.view())).map(json)
     }
 
-    /// `/metrics`.
+    /// Returns the response for `/metrics`.
     pub(super) fn figures(
         &self,
         now: &Arc<Snapshot>,
@@ -101,7 +102,7 @@ impl Answers {
     }
 }
 
-/// A file's content, read once for all who ask before it changes.
+/// Caches a file's content until its modification time changes.
 #[derive(Debug)]
 pub(super) struct OfFile {
     file: PathBuf,
@@ -114,7 +115,7 @@ impl OfFile {
         Self { file, budget, read: Mutex::new(None) }
     }
 
-    /// Blocks. The inner error: it is there, and there is no room for it.
+    /// Returns the content, blocking on disk I/O. The inner error means that the memory budget is exhausted.
     pub(super) fn content(&self) -> io::Result<Result<Bytes, ApiError>> {
         let mut read = lock(&self.read);
         let changed = std::fs::metadata(&self.file)?.modified()?;
@@ -149,8 +150,8 @@ mod tests {
             });
             assert!(answer.is_ok());
         }
-        answers.json("/v1/streams", &now, |_| made += 10).expect("made");
-        answers.json("/v1/fleet", &snapshot(), |_| made += 100).expect("made");
+        answers.json("/v1/streams", &now, |_| made += 10).expect("created");
+        answers.json("/v1/fleet", &snapshot(), |_| made += 100).expect("created");
         assert_eq!(made, 111);
     }
 
@@ -162,7 +163,7 @@ mod tests {
                 made += 1;
                 String::new()
             };
-            answers.figures(now, count).expect("made");
+            answers.figures(now, count).expect("created");
             made
         };
         assert_eq!([scrape(&now), scrape(&now), scrape(&snapshot())], [1, 1, 2]);

@@ -1,4 +1,5 @@
-//! The OpenAPI 3.1 document, made of the declared addresses and of the types that are written and read.
+//! Generates the OpenAPI 3.1 document from the declared routes and the JSON schemas of their request and response
+//! types.
 
 use axum::http::Method;
 use mtxfleet_wire::{FleetEvent, StreamName};
@@ -9,22 +10,24 @@ use serde_json::{Map, Value, json};
 use super::api::{Login, Operation};
 use super::error::{ApiProblem, PROBLEM};
 
-/// Where every agent has it.
+/// The path at which every agent serves the document.
 pub(super) const ADDRESS: &str = "/v1/openapi.json";
 
-/// Where all schemas stand in it.
+/// The JSON pointer to the schemas within the document.
 pub(super) const SCHEMAS: &str = "/components/schemas";
 
-/// Names that [`mtxfleet_node::inventory::path_name`] takes, but for the two words that stand for every path: no part is `.` or `..`, or empty.
+/// Matches the names that [`mtxfleet_node::inventory::path_name`] accepts: no segment is empty, `.` or `..`. The
+/// pattern does not exclude MediaMTX's two catch-all path names.
 pub(super) const PATH_NAME: &str = r"^([A-Za-z0-9_-][A-Za-z0-9._~-]*|\.[A-Za-z0-9_~-][A-Za-z0-9._~-]*|\.\.[A-Za-z0-9._~-]+)(/([A-Za-z0-9_~-][A-Za-z0-9._~-]*|\.[A-Za-z0-9_~-][A-Za-z0-9._~-]*|\.\.[A-Za-z0-9._~-]+))*$";
 
-/// The document of this agent's HTTP API.
+/// Returns the OpenAPI document of the agent's HTTP API.
 pub fn document() -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.meta_schema = None;
         settings.definitions_path = SCHEMAS.into();
     });
-    // What is written has all fields; what is read may lack some. So the latter stands apart, each type whole.
+    // Responses contain every field, but requests may omit some. Request schemas therefore use a separate generator and
+    // are fully inlined.
     let mut written = settings.clone().for_serialize().into_generator();
     let mut read = settings.for_deserialize().with(|settings| settings.inline_subschemas = true).into_generator();
     let mut orders = Map::new();
@@ -36,7 +39,7 @@ pub fn document() -> Value {
         let path = paths.entry(operation.path.replace("{*", "{")).or_insert_with(|| json!({}));
         path[operation.method.as_str().to_ascii_lowercase()] = said(operation, &mut written, &mut read);
     }
-    // No address gives one as its body: they come in a stream of them.
+    // Add the event schema explicitly. No route references it, because events are sent as a stream.
     written.subschema_for::<FleetEvent>();
     let mut schemas = written.take_definitions(false);
     schemas.extend(orders);
@@ -44,20 +47,20 @@ pub fn document() -> Value {
         "openapi": "3.1.0",
         "info": {
             "title": "mtxfleet agent",
-            "summary": "One agent runs beside every MediaMTX server, and each knows the whole fleet.",
+            "summary": "An agent runs alongside every MediaMTX server, and every agent knows the whole fleet.",
             "version": env!("CARGO_PKG_VERSION"),
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
-        "servers": [{ "url": "/", "description": "The agent that gave this document." }],
+        "servers": [{ "url": "/", "description": "The agent that served this document." }],
         "paths": paths,
         "components": {
             "schemas": schemas,
             "securitySchemes": {
-                "operator": { "type": "http", "scheme": "bearer", "description": "`http.token` of the agent's configuration." },
-                "worker": { "type": "http", "scheme": "bearer", "description": "`http.worker_token`." },
-                "agent": { "type": "http", "scheme": "bearer", "description": "Derived from `cluster.key`: agents have it." },
-                "reader": { "type": "http", "scheme": "basic", "description": "A user of `[access]` with `recordings`." },
-                "reader_token": { "type": "http", "scheme": "bearer", "description": "A token that `access.jwks` vouches for." },
+                "operator": { "type": "http", "scheme": "bearer", "description": "`http.token` from the agent's configuration." },
+                "worker": { "type": "http", "scheme": "bearer", "description": "`http.worker_token` from the agent's configuration." },
+                "agent": { "type": "http", "scheme": "bearer", "description": "The token that agents derive from `cluster.key`." },
+                "reader": { "type": "http", "scheme": "basic", "description": "A user from `[access]` with the `recordings` permission." },
+                "reader_token": { "type": "http", "scheme": "bearer", "description": "A JWT signed by a key from `access.jwks`." },
             },
         },
     });
@@ -118,14 +121,14 @@ fn said(operation: &Operation, written: &mut SchemaGenerator, read: &mut SchemaG
     said
 }
 
-/// Such as `get_recordings` and `post_worker_reports`.
+/// Derives an operation ID such as `get_recordings` or `post_worker_reports`.
 fn id(method: &Method, path: &str) -> String {
     let named = path.trim_start_matches("/v1").split('/').filter(|part| !part.is_empty() && !part.starts_with('{'));
     let named = named.collect::<Vec<_>>().join("_").replace(['-', '.'], "_");
     format!("{}_{}", method.as_str().to_ascii_lowercase(), if named.is_empty() { "page" } else { &named })
 }
 
-/// Each field of an object as a parameter. One that may be absent is never written as null.
+/// Converts each field of an object schema into a query parameter. Optional parameters are omitted, never null.
 fn of_query(query: Schema) -> Vec<Value> {
     let mut query = query.to_value();
     let required = query["required"].take();
@@ -167,7 +170,7 @@ fn without_null(mut schema: Value) -> Value {
     schema
 }
 
-/// Whole numbers are bounded by their type, and descriptions lose what is Rust's.
+/// Adds each integer type's maximum to its schema, and removes Rust syntax from descriptions.
 fn tidy(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(tidy),
@@ -183,7 +186,7 @@ fn tidy(value: &mut Value) {
             };
             if let Some(most) = most {
                 map.entry("maximum").or_insert_with(|| most.into());
-                // `uint` is in no registry of formats.
+                // `uint` is not a registered OpenAPI format.
                 map.insert("format".to_owned(), if most > u64::from(u32::MAX) { "uint64" } else { "uint32" }.into());
             }
             map.values_mut().for_each(tidy);

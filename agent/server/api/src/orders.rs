@@ -1,4 +1,5 @@
-//! What changes something, or reports: each has a body that is bounded, and is answered by the event loop.
+//! Handlers for requests that change state or submit reports. Each reads a size-limited JSON body, and most wait for a
+//! reply from the event loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,16 +23,16 @@ use super::HttpRequest;
 use super::error::ApiError;
 use super::routes::{App, AppState};
 
-/// Bytes of a request's body, at most.
+/// The default size limit for request bodies.
 const BODY: usize = 64 * 1024;
 
-/// For reading a body; a client slower than this gets 408.
+/// A client that takes longer than this to send the body gets a 408 response.
 const BODY_WITHIN: Duration = Duration::from_secs(10);
 
-/// For an answer of the event loop.
+/// How long to wait for the event loop to reply.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// A report was taken; what came of it is in the drain's record.
+/// The report was accepted. Its effect appears in the drain's record.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct Accepted {
     /// Always true.
@@ -40,7 +41,7 @@ pub(super) struct Accepted {
 
 const ACCEPTED: (StatusCode, Json<Accepted>) = (StatusCode::ACCEPTED, Json(Accepted { accepted: true }));
 
-/// A body of JSON, of so many bytes at most.
+/// An extractor for a JSON request body with a size limit in bytes.
 pub(super) struct Order<T, const MOST: usize = BODY>(pub T);
 
 impl<T: DeserializeOwned, S: Sync, const MOST: usize> FromRequest<S> for Order<T, MOST> {
@@ -83,10 +84,10 @@ fn cannot_renew(order: &RenewalOrder, members: &[MemberView]) -> Option<String> 
     let of_role = members.iter().filter_map(|member| member.facts.as_ref()).filter(|facts| facts.role == role);
     let launched: Vec<&NodeFacts> = of_role.filter(|facts| facts.instance.is_some()).collect();
     if launched.is_empty() {
-        return Some(format!("no cloud has launched a machine of {role}, so none would launch another"));
+        return Some(format!("no {role} machine was launched by a cloud driver, so none can be replaced"));
     }
     let say_none = order.image.is_some() && launched.iter().all(|facts| facts.image.is_none());
-    say_none.then(|| format!("no machine of {role} says which image it has, as those on AWS do; leave the image out"))
+    say_none.then(|| format!("no {role} machine reports its image, as machines on AWS do: omit the image"))
 }
 
 pub(super) async fn protect(app: AppState, protected: bool) -> Result<Json<MemberView>, ApiError> {
@@ -99,7 +100,7 @@ pub(super) async fn forget(app: AppState, Order(order): Order<ForgetOrder>) -> R
         streams.iter().any(|report| report.owned && report.ready && report.name == stream)
     };
     if let Some((node, _)) = app.now().streams.iter().find(has_it) {
-        return Err(ApiError::conflict(format!("{stream} is there, at {node}: there is nothing to forget")));
+        return Err(ApiError::conflict(format!("cannot forget {stream}, because it is currently live on {node}")));
     }
     ask(&app, |answer| HttpRequest::Forget { stream, answer }).await.map(Json)
 }
@@ -108,26 +109,28 @@ pub(super) async fn worker_report(app: AppState, Order(report): Order<WorkerRepo
     app.requests.try_send(HttpRequest::WorkerReport(report)).map(|()| ACCEPTED).map_err(|_| busy())
 }
 
-/// A balancer names all of its streams.
+/// Accepts status records from workers and balancers. The body limit is higher because a balancer lists all of its
+/// streams.
 pub(super) async fn worker_records(app: AppState, Order(told): Order<ToldRecords, { 4 * BODY }>) -> impl IntoResponse {
     app.workers.take(told.records);
     told.balancer.into_iter().for_each(|record| app.workers.take_of_balancer(record));
     ACCEPTED
 }
 
-/// The node's answer comes from whoever reads the configuration, not from its event loop.
+/// Reloads the configuration. The reply comes from the configuration loader, not the event loop.
 pub(super) async fn reload(app: AppState) -> Result<Json<ReloadView>, ApiError> {
-    let help = "the agent's log says what came of it";
+    let help = "check the agent's log for the result";
     answered(&app.reloads, |answer| answer, ANSWER_WITHIN, help).await?.map(Json).map_err(ApiError::conflict)
 }
 
-/// The event loop's answer.
+/// Sends a request to the event loop and waits for the reply.
 async fn ask<T>(app: &App, request: impl FnOnce(oneshot::Sender<T>) -> HttpRequest) -> Result<T, ApiError> {
-    let help = "the order may still be carried out: GET /v1/drain and /v1/orchestrators show whether it was";
+    let help = "the command may still be executed, check GET /v1/drain and /v1/orchestrators";
     answered(&app.requests, request, ANSWER_WITHIN, help).await
 }
 
-/// `help`: how to learn what came of a request that was handed over, and not answered.
+/// Sends a request over a channel and waits for the reply. If none arrives, the error includes `help`, which tells the
+/// client how to find out the result.
 pub(super) async fn answered<R, T>(
     by: &mpsc::Sender<R>,
     request: impl FnOnce(oneshot::Sender<T>) -> R,
@@ -138,13 +141,13 @@ pub(super) async fn answered<R, T>(
     by.try_send(request(answer)).map_err(|_| busy())?;
     match tokio::time::timeout(within, answered).await {
         Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(_)) => Err(ApiError::unavailable(format!("no answer, since the agent is stopping; {help}"))),
-        Err(_) => Err(ApiError::unavailable(format!("no answer within {} s; {help}", within.as_secs()))),
+        Ok(Err(_)) => Err(ApiError::unavailable(format!("no reply because the agent is stopping; {help}"))),
+        Err(_) => Err(ApiError::unavailable(format!("no reply within {} s; {help}", within.as_secs()))),
     }
 }
 
 pub(super) fn busy() -> ApiError {
-    ApiError::unavailable("the agent has too many orders waiting, or is stopping; nothing was done, try again")
+    ApiError::unavailable("the agent has too many pending commands or is stopping. Nothing was changed, try again")
 }
 
 async fn read(body: Body, most: usize) -> Result<Bytes, ApiError> {
@@ -152,26 +155,28 @@ async fn read(body: Body, most: usize) -> Result<Bytes, ApiError> {
         Ok(Ok(bytes)) => Ok(bytes),
         Ok(Err(_)) => Err(ApiError::new(
             StatusCode::PAYLOAD_TOO_LARGE,
-            format!("the body is longer than {} KiB, or its connection broke; nothing was done", most >> 10),
+            format!("the request body exceeds {} KiB or the connection broke. Nothing was changed", most >> 10),
         )),
-        Err(_) => Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "the body did not come within 10 s")),
+        Err(_) => Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "the request body was not received within 10 s")),
     }
 }
 
-/// Serde would take a list for an object, its items for the fields in their order: `[]` for an order of which all may be absent.
+/// Parses a JSON object. Arrays are rejected explicitly, because serde would accept one as a struct, so that `[]` would
+/// pass for a command whose fields are all optional.
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
-    let wrong = |why: String| ApiError::bad(format!("the body is not what is expected: {why}"));
+    let wrong = |why: String| ApiError::bad(format!("invalid request body: {why}"));
     let mut value: Value = serde_json::from_slice(body).map_err(|error| wrong(error.to_string()))?;
     if !value.is_object() {
-        return Err(wrong("expected an object, in braces".to_owned()));
+        return Err(wrong("expected a JSON object".to_owned()));
     }
     write_whole(&mut value);
     serde_json::from_value(value).map_err(|error| wrong(error.to_string()))
 }
 
-/// `5.0` is a whole number by JSON Schema, as some programs write all of theirs, and none for serde.
+/// Converts whole floats such as `5.0` to integers. JSON Schema treats them as integers and some clients send them, but
+/// serde rejects them.
 fn write_whole(value: &mut Value) {
-    /// Beyond, a float has no place for the last digits.
+    /// Above this value, an `f64` cannot represent every integer.
     const EXACT: f64 = (1_u64 << 53) as f64;
     match value {
         Value::Number(number) if number.is_f64() => {

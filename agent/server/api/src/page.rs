@@ -1,6 +1,6 @@
-//! The status page: three files in the binary, and what they ask this agent for, [`live`].
+//! The status page: three static files embedded in the binary, plus the data endpoint in [`live`].
 //!
-//! What it shows is what this agent knows by gossip, so that every agent can serve it, also without Redis.
+//! The page shows what this agent knows from gossip, so every agent can serve it, even without Redis.
 
 pub(super) mod live;
 
@@ -8,15 +8,16 @@ use axum::http::header;
 
 use super::api::Routes;
 
-/// Nothing from elsewhere, and nothing inline: what other machines say is text, whatever it holds.
+/// The Content Security Policy. It forbids external and inline resources, so that text reported by other machines can
+/// never run as code.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 pub(super) fn add_to(api: &mut Routes) {
     let files: [(_, _, _, &str); 3] = [
         ("/", "The status page.", "text/html; charset=utf-8", include_str!("page/index.html")),
-        ("/page.css", "Its style.", "text/css; charset=utf-8", include_str!("page/page.css")),
-        ("/page.js", "Its program.", "text/javascript; charset=utf-8", include_str!("page/page.js")),
+        ("/page.css", "The stylesheet of the status page.", "text/css; charset=utf-8", include_str!("page/page.css")),
+        ("/page.js", "The script of the status page.", "text/javascript; charset=utf-8", include_str!("page/page.js")),
     ];
     for (path, summary, media_type, text) in files {
         let headers = [(header::CONTENT_TYPE, media_type), (header::CONTENT_SECURITY_POLICY, POLICY)];

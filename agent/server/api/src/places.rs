@@ -1,4 +1,5 @@
-//! Places for clients, of which one address gets no more than half: whoever takes all it can leaves room for others.
+//! Limits the number of concurrent clients. One remote address may use at most half of the slots, so that a single
+//! client cannot lock out the others.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,7 +11,7 @@ pub(super) struct ClientLimit {
     taken: Arc<Mutex<HashMap<IpAddr, usize>>>,
 }
 
-/// Is free again when it is dropped.
+/// A connection slot, which is released on drop.
 #[derive(Debug)]
 pub(super) struct Permit {
     taken: Arc<Mutex<HashMap<IpAddr, usize>>>,
@@ -22,8 +23,8 @@ impl ClientLimit {
         Self { all, taken: Arc::default() }
     }
 
-    /// `None` when there is none for who comes from there. All of this machine may be taken by itself: a proxy on it brings
-    /// everybody.
+    /// Returns a slot for a client at `from`, or `None` if a limit has been reached. Loopback addresses may use all
+    /// slots, because a local reverse proxy may carry every client.
     pub(super) fn take(&self, from: IpAddr) -> Option<Permit> {
         let by = from.to_canonical();
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
@@ -63,11 +64,11 @@ mod tests {
         let take = |from: &str| places.take(from.parse().expect("an address"));
         let first = [take("10.0.0.1"), take("::ffff:10.0.0.1")];
         assert!(first.iter().all(Option::is_some));
-        assert!(take("10.0.0.1").is_none(), "it has half");
+        assert!(take("10.0.0.1").is_none(), "one address may use only half of the slots");
         let others = [take("10.0.0.2"), take("2001:db8::1")];
-        assert!(others.iter().all(Option::is_some) && take("10.0.0.3").is_none(), "all are taken");
+        assert!(others.iter().all(Option::is_some) && take("10.0.0.3").is_none(), "all slots should be in use");
         drop(others);
-        assert!(take("10.0.0.3").is_some(), "free again");
+        assert!(take("10.0.0.3").is_some(), "released slots should be available");
         drop(first);
         let own: Vec<Option<Permit>> = (0..5).map(|_| take("127.0.0.1")).collect();
         assert_eq!((own.iter().flatten().count(), places.taken()), (4, 4));

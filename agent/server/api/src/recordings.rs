@@ -1,13 +1,16 @@
-//! `GET /v1/recordings/{stream}` and `GET /v1/playback/{stream}`: the rolling recordings of the ingestion nodes.
+//! Serves the rolling recordings of the ingestion nodes at `GET /v1/recordings/{stream}` and `GET
+//! /v1/playback/{stream}`.
 //!
 //! ```text
-//!  worker --bearer token--> any agent --the same, `here`--> agents of ingestion nodes --> segment files
+//!  worker --bearer token--> any agent --- `here=true` ----> agents of ingestion nodes --> segment files
 //!                                                                                     --> MediaMTX's playback, by time
 //! ```
-//! Workers read the files (`segments`, which `folders` finds): what follows what stands in them, and one that is broken hides no
-//! other. Who asks by time gets it from MediaMTX's playback server, which listens on loopback and stays there. Whoever was the owner
-//! of a stream keeps its recording for a while, so every ingestion node is asked, and nobody has to remember who was it when. What is
-//! older, or of a node that is gone, is in the archive (`archived`).
+//! Workers read the segment files directly (`segments`, located by `directories`), because each file records its
+//! position in the stream and a corrupt file affects no others. Requests by time go to MediaMTX's playback server,
+//! which listens only on loopback.
+//!
+//! A former owner keeps its recordings for a while, so every ingestion node is queried and no ownership history is
+//! needed. Older recordings, and those of nodes that no longer exist, come from the archive (`archived`).
 
 mod archived;
 mod asked;
@@ -47,42 +50,43 @@ pub(super) use asked::{ListQuery, PlaybackQuery};
 use folders::Folders;
 use whose::{Peer, dead, holder, owner, peers, source};
 
-/// Recordings handed out at a time by one agent. Most wait for their worker, which takes them as fast as it works, and hold
-/// no more than a connection.
+/// The maximum number of concurrent playback responses per agent. Most are waiting for a worker to read, and cost only
+/// a connection.
 pub(super) const AT_A_TIME: usize = 128;
 
-/// For a list, and for the head of an answer.
+/// The timeout for a list request, and for the response headers of a playback request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// For each list, where a worker asks: it waits 5 s for all of them, and one may have what it needs.
+/// The timeout for each node's list when a worker is asking. The worker waits 5 s in total, and another node's list may
+/// have what it needs.
 const SOON: Duration = Duration::from_secs(2);
 
-/// Between two pieces of an answer.
+/// The maximum gap between two chunks of a response body.
 const STALL: Duration = Duration::from_secs(10);
 
-/// MediaMTX's list of one path, in bytes: some 100 for each hole in the recording.
+/// The size limit for MediaMTX's list of one path. The list grows by about 100 bytes per gap in the recording.
 const LIST_BYTES: usize = 4 << 20;
 
-/// Another agent's list. Those of before name every file: 10 MB for a month.
+/// The size limit for another agent's list. Older releases list every file, which takes 10 MB for a month.
 const AGENT_ANSWER_BYTES: usize = 16 << 20;
 
-/// So MediaMTX's playback server says, with 400, of a stream that it never had.
+/// MediaMTX's playback server returns this text with status 400 for a stream that it has never recorded.
 const NO_FOLDER: &str = "no such file or directory";
 
-/// Where recordings are got from.
+/// The sources of recordings.
 #[derive(Debug, Clone)]
 pub struct PlaybackSettings {
     /// MediaMTX's playback server on this node; `None` on a distribution node.
     pub server: Option<Url>,
-    /// Where it records; `None` where that is not known here, or nothing is recorded.
+    /// The directory to which MediaMTX records. `None` if it is unknown or recording is off.
     pub folder: Option<PathBuf>,
-    /// Where recordings outlive their node; `None`: nowhere.
+    /// The object storage that keeps recordings beyond a node's lifetime, if configured.
     pub archive: Option<Archive>,
-    /// For it: the fleet's own user.
+    /// The fleet's internal user, for the playback server.
     pub credentials: Credentials,
-    /// For the other agents.
+    /// The credentials for requests to other agents.
     pub agent_login: AgentLogin,
-    /// Counts the answers from this node's own recordings that are under way.
+    /// Counts the responses currently being served from this node's own recordings.
     pub fetched: Arc<AtomicU32>,
 }
 
@@ -104,13 +108,13 @@ struct Entry {
 
 impl Recordings {
     pub(super) fn new(settings: PlaybackSettings, budget: Budget) -> Self {
-        // Without any option set this cannot fail but for a missing TLS provider, which `main` installs.
+        // Building the client fails only without a TLS provider, and `main` installs one.
         let http = settings.agent_login.client().connect_timeout(ANSWER_WITHIN).read_timeout(STALL).build();
         let free = Arc::new(Semaphore::new(AT_A_TIME));
         Self { settings, http: http.unwrap_or_default(), free, folders: Arc::default(), budget }
     }
 
-    /// What all ingestion nodes have of a stream; the archive is not asked.
+    /// Lists the recordings of `stream` on all ingestion nodes, excluding the archive.
     async fn listed(&self, snapshot: &Snapshot, stream: &StreamName, query: &ListQuery) -> RecordingsView {
         let peers = if query.here { Vec::new() } else { peers(snapshot) };
         let asked = peers.iter().map(async |peer| (peer, self.spans_of(peer, stream, query).await));
@@ -130,7 +134,7 @@ impl Recordings {
         view
     }
 
-    /// What this node itself has of it.
+    /// Lists the recordings of `stream` on this node.
     async fn own_recordings(&self, own: &NodeId, stream: &StreamName, query: &ListQuery) -> RecordingsView {
         let now = Clock::wall();
         let segments = self.own_segments(stream, own, query.segments(now)).await;
@@ -138,19 +142,20 @@ impl Recordings {
         let stream = stream.clone();
         let mut view = RecordingsView { stream, spans: Vec::new(), segments, clocks, unanswered: Vec::new() };
         if query.ago.is_some() && is_read {
-            // MediaMTX would open every file for it.
+            // Skip the spans, because MediaMTX would open every file to list them.
             return view;
         }
         match self.own_spans(&view.stream, query, own).await {
             Ok(spans) => view.spans = spans,
-            // One empty file is enough for that.
+            // Ignore the error if segments were found. A single empty file makes MediaMTX's list fail.
             Err(_) if is_read => {}
             Err(why) => view.unanswered.push(UnansweredNode { node: own.clone(), why }),
         }
         view
     }
 
-    /// Whose recording is meant by who names no node, and when it begins: whoever had the stream at that time, which may not be its owner.
+    /// Chooses the node for a request that names none, and returns it with the start time of its recording. This is the
+    /// node that owned the stream at the requested time, which may not be the current owner.
     async fn holder(
         &self,
         snapshot: &Snapshot,
@@ -158,12 +163,12 @@ impl Recordings {
         wanted: &Wanted,
     ) -> Result<(NodeId, UnixMillis), ApiError> {
         let listed = self.listed(snapshot, stream, &wanted.in_lists()).await;
-        // A list may fail, and nobody knows then when it begins.
+        // If the lists fail, fall back to the current owner, whose start time is then unknown.
         let owner = || Some((owner(snapshot, stream)?, UnixMillis(u64::MAX)));
         holder(&listed, wanted).or_else(owner).ok_or_else(|| gone(stream))
     }
 
-    /// What `peer` has of it, or this node itself.
+    /// Serves the recording from `peer`, or from this node if `peer` is `None`.
     async fn of_node(&self, peer: Option<Peer>, stream: &StreamName, wanted: &Wanted) -> Result<Response, ApiError> {
         let permit = Arc::clone(&self.free).try_acquire_owned().map_err(|_| busy())?;
         let under_way = || UnderWay::of(&self.settings.fetched);
@@ -175,7 +180,7 @@ impl Recordings {
             (None, Wanted::Segment(place), _) => {
                 return match self.own_segment(stream, place, (permit, under_way())).await {
                     Ok(answer) => answer.ok_or_else(|| gone(stream)),
-                    Err(error) => Err(gateway(&format!("the recording cannot be read: {error}"))),
+                    Err(error) => Err(gateway(&format!("cannot read the recording: {error}"))),
                 };
             }
             (None, Wanted::Time { .. }, Some(server)) => {
@@ -183,13 +188,13 @@ impl Recordings {
                 self.local(server, "get").query(&wanted.query()).query(&rest)
             }
             (None, Wanted::Time { .. }, None) => {
-                return Err(ApiError::not_found("a distribution node holds no recordings"));
+                return Err(ApiError::not_found("distribution nodes have no recordings"));
             }
         };
         let answer = tokio::time::timeout(ANSWER_WITHIN, request.send())
             .await
-            .map_err(|_| gateway(&format!("the recording did not answer within {} s", ANSWER_WITHIN.as_secs())))?
-            .map_err(|error| gateway(&format!("the recording cannot be reached: {}", with_causes(&error))))?;
+            .map_err(|_| gateway(&format!("the recording server did not respond within {} s", ANSWER_WITHIN.as_secs())))?
+            .map_err(|error| gateway(&format!("cannot reach the recording server: {}", with_causes(&error))))?;
         let status = answer.status();
         if status == StatusCode::OK {
             return Ok(mp4(answer.bytes_stream(), (permit, peer.is_none().then(under_way))));
@@ -201,7 +206,7 @@ impl Recordings {
         Err(match status {
             _ if is_missing => gone(stream),
             StatusCode::SERVICE_UNAVAILABLE if peer.is_some() => busy(),
-            status => gateway(&format!("the recording's server answered {status}")),
+            status => gateway(&format!("the recording server responded with {status}")),
         })
     }
 
@@ -220,11 +225,11 @@ impl Recordings {
             StatusCode::NOT_FOUND => return Ok(Vec::new()),
             StatusCode::BAD_REQUEST if holds(&body, NO_FOLDER) => return Ok(Vec::new()),
             StatusCode::OK => {}
-            status => return Err(format!("MediaMTX's playback server answered {status}")),
+            status => return Err(format!("MediaMTX's playback server responded with {status}")),
         }
         let entries: Vec<Entry> = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         let span = |entry: Entry| {
-            // Rounded down it lies before the span, where MediaMTX finds nothing.
+            // Round the start up. Rounded down, it would lie before the span, where MediaMTX finds nothing.
             let decimals = entry.start.split_once('.').map_or("", |(_, rest)| rest).bytes();
             let more = decimals.take_while(u8::is_ascii_digit).skip(3).any(|digit| digit != b'0');
             let start = UnixMillis(rfc3339::parse(&entry.start)?.0 + u64::from(more));
@@ -237,7 +242,7 @@ impl Recordings {
         let request = self.remote(peer, "recordings", stream).query(&query.range()).query(&[("ago", query.ago)]);
         let answer = request.timeout(query.within()).send().await.map_err(|error| with_causes(&error))?;
         if answer.status() != StatusCode::OK {
-            return Err(format!("its agent answered {}", answer.status()));
+            return Err(format!("the node's agent responded with {}", answer.status()));
         }
         let body = bounded(answer, AGENT_ANSWER_BYTES).await?;
         serde_json::from_slice(&body).map_err(|error| error.to_string())
@@ -249,7 +254,7 @@ impl Recordings {
     }
 
     fn remote(&self, peer: &Peer, what: &str, stream: &StreamName) -> reqwest::RequestBuilder {
-        // A stream's name holds no character that a path would need escaped.
+        // Stream names contain no characters that need escaping in a URL path.
         let request = self.http.get(format!("{}/v1/{what}/{stream}", peer.http)).query(&[("here", "true")]);
         self.settings.agent_login.sign(request, peer.knows_agents)
     }
@@ -260,7 +265,7 @@ pub(super) async fn list(
     Extension(stream): Extension<StreamName>,
     query: Result<Query<ListQuery>, QueryRejection>,
 ) -> Result<Response, ApiError> {
-    let Query(query) = query.map_err(|_| ApiError::bad("`here` is true or false, and `ago` a number of seconds"))?;
+    let Query(query) = query.map_err(|_| ApiError::bad("invalid query: `here` must be true or false, and `ago` a number of seconds"))?;
     for time in [&query.start, &query.end].into_iter().flatten() {
         check_time(time)?;
     }
@@ -285,7 +290,7 @@ pub(super) async fn playback(
     let Query(query) = query.map_err(|_| ApiError::bad(HOW_TO_ASK))?;
     let wanted = Wanted::of(&query)?;
     let snapshot = app.now();
-    // Who names another node wants that one's.
+    // If the request names a node, do not fall back to the archive.
     let may_be_archived = !query.here && query.node.as_deref().is_none_or(|node| node == Archive::NAME);
     let archived = async |since| match may_be_archived {
         true => app.recordings.archived(&stream, &wanted, since).await,
@@ -297,9 +302,9 @@ pub(super) async fn playback(
         Some(node) => Ok(node.clone()),
         None => {
             let held = app.recordings.holder(&snapshot, &stream, &wanted).await;
-            // That node would leave out what it has deleted.
+            // Try the archive first, in case the node has already deleted the start of the requested range.
             if let Ok((_, since)) = held
-                // Its begin is rounded up, and the archive's are rounded down.
+                // Subtract 1 ms, because the node's start time is rounded up and the archive's are rounded down.
                 && let Ok(Some(answer)) = archived(UnixMillis(since.0.saturating_sub(1))).await
             {
                 return Ok(answer);
@@ -320,7 +325,7 @@ pub(super) async fn playback(
     }
 }
 
-/// Counts while it is there.
+/// Increments a counter for as long as the guard exists.
 struct UnderWay(Arc<AtomicU32>);
 
 impl UnderWay {
@@ -336,7 +341,7 @@ impl Drop for UnderWay {
     }
 }
 
-/// Passed through piece by piece; what is to be held is held until the last one.
+/// Builds a streaming MP4 response. `held` is kept alive until the body has been sent.
 fn mp4<E: Into<BoxError> + 'static>(
     pieces: impl Stream<Item = Result<Bytes, E>> + Send + 'static,
     held: impl Send + 'static,
@@ -348,7 +353,7 @@ fn mp4<E: Into<BoxError> + 'static>(
     ([(header::CONTENT_TYPE, "video/mp4")], Body::from_stream(body)).into_response()
 }
 
-/// The body of an answer that is no error, of so many bytes at most.
+/// Sends the request and returns the body of a successful response, up to `max_bytes`.
 pub(crate) async fn fetch(request: reqwest::RequestBuilder, most: usize) -> Result<Vec<u8>, String> {
     let answer = request.send().await.and_then(reqwest::Response::error_for_status);
     bounded(answer.map_err(|error| with_causes(&error))?, most).await
@@ -358,7 +363,7 @@ async fn bounded(mut answer: reqwest::Response, most: usize) -> Result<Vec<u8>, 
     let mut body = Vec::new();
     while let Some(piece) = answer.chunk().await.map_err(|error| with_causes(&error))? {
         if body.len() + piece.len() > most {
-            return Err(format!("an answer of more than {most} bytes"));
+            return Err(format!("the response exceeds {most} bytes"));
         }
         body.extend_from_slice(&piece);
     }
@@ -370,11 +375,11 @@ fn holds(body: &[u8], text: &str) -> bool {
 }
 
 fn gone(stream: &StreamName) -> ApiError {
-    ApiError::not_found(format!("no such recording of {stream} there; GET /v1/recordings/{stream} lists what there is"))
+    ApiError::not_found(format!("no matching recording of {stream} was found: GET /v1/recordings/{stream} lists the available ones"))
 }
 
 fn busy() -> ApiError {
-    ApiError::unavailable("as many recordings are handed out as may be; try again")
+    ApiError::unavailable("too many concurrent playback requests, try again later")
 }
 
 fn gateway(text: &str) -> ApiError {

@@ -1,4 +1,4 @@
-//! What each address answers.
+//! The route table of the HTTP API, with the documentation of each route and the simpler handlers.
 
 use std::sync::{Arc, LazyLock};
 
@@ -57,73 +57,77 @@ pub(super) fn router(app: App) -> Router {
     api.layer(middleware::from_fn(explained)).with_state(Arc::new(app))
 }
 
-/// All there is.
+/// Declares all routes.
 pub(super) fn api() -> Routes {
     let mut api = Routes::default();
     api.get("/livez", livez)
-        .says("Whether the agent works.")
+        .says("Checks that the agent is running.")
         .details(
-            "`ok` while the process and its event loop run, whatever becomes of Redis, MediaMTX or other \
-             nodes. Restart the agent when it fails, and for nothing else.",
+            "Returns `ok` while the process and its event loop are running, regardless of Redis, MediaMTX \
+             or other nodes. Restart the agent only if this check fails.",
         )
         .gives_other("text/plain");
     api.get("/readyz", readyz)
-        .says("Whether the node can take new sessions.")
+        .says("Checks that the node accepts new sessions.")
         .gives::<Ready>()
         .refuses::<NotReady>(StatusCode::SERVICE_UNAVAILABLE);
-    api.get("/metrics", metrics).says("Figures, in Prometheus's text format.").gives_other("text/plain");
+    api.get("/metrics", metrics).says("Returns metrics in the Prometheus text format.").gives_other("text/plain");
     api.shows("/v1/health", |now| now.health.clone())
-        .says("Whether all is well with the fleet, and if not, what helps.")
+        .says("Returns the health of the fleet, with a remedy for each problem.")
         .details(
-            "Always 200, whatever is wrong. In its first seconds an agent is not `well`, since it has not \
-             heard everybody.",
+            "The status is always 200, even if there are problems. `well` is false for the first few \
+             seconds after the agent starts, until it has discovered the other nodes.",
         );
-    api.shows("/v1/node", |now| now.node.clone()).says("This node.");
-    api.shows("/v1/fleet", |now| now.fleet.clone()).says("All nodes.");
-    api.shows("/v1/streams", Snapshot::stream_views).says("All streams on all nodes.");
+    api.shows("/v1/node", |now| now.node.clone()).says("Returns this node.");
+    api.shows("/v1/fleet", |now| now.fleet.clone()).says("Lists all nodes.");
+    api.shows("/v1/streams", Snapshot::stream_views).says("Lists all streams on all nodes.");
     api.get("/v1/workers", workers)
-        .says("What AI workers and balancers say of themselves.")
+        .says("Lists the status records of AI workers and balancers.")
         .details(
-            "Gathered from all agents and Redis, once a second at most, however many ask: the 2,000 that \
-             wrote last. `updated` is by this agent's clock from its second look on. 503 when Redis cannot be \
-             read, and no agent knows of any worker.",
+            "The records are gathered from all agents and Redis at most once per second, and the 2,000 most \
+             recent are returned. Once this agent has seen a worker's record change, `updated` is \
+             corrected to the agent's clock. Returns 503 if Redis cannot be read and no agent knows of any \
+             worker.",
         )
         .gives::<WorkersView>();
     api.shows("/v1/availability", |now| Arc::clone(&now.availability))
-        .says("How available clusters, nodes and streams were.");
+        .says("Returns the availability of clusters, nodes and streams.");
     api.get(availability_file::ADDRESS, record)
-        .says("All that this agent keeps of it on its disk, for agents that have just started.")
+        .says("Returns this agent's stored availability history, for newly started agents.")
         .details(
-            "A minute old at most; its form may change with a release. An agent that starts asks the three \
-             oldest others for it, and so knows at which hours a camera is usually there.",
+            "The history is at most one minute old, and its format may change between releases. A starting \
+             agent fetches it from the three longest-running agents to learn the hours at which each camera \
+             is usually online.",
         )
         .gives::<serde_json::Value>()
         .fails(&[StatusCode::NOT_FOUND]);
     api.get("/v1/events", events::events)
-        .says("Events as they happen, as server-sent events; `data` is a FleetEvent.")
+        .says("Streams server-sent events. Each `data` field is a FleetEvent.")
         .details(
-            "It never ends. A new client is first told the last 256 events again, so that one that comes \
-             late, or comes back, misses none: drop repeats by `id`. A comment comes every 10 s when there is \
-             nothing else. A client 256 events behind is dropped, and a notice or order for more than 400 \
-             legs comes in several events.\n\n\
-             With `workers` come `drain.notice` with their legs, also when they have none there, since nobody \
-             moves to a node that drains; `drain.move` where it has any; `drain.ended` without legs and \
-             cameras; `drain.cancelled`, `camera.handed_over` and `node.state` whole; and no others. An agent \
-             that has heard no other node for 10 s ends such an answer, since it cannot know who drains: ask \
-             another one.",
+            "The response stays open. A new client first receives the last 256 events, so that it misses none when it \
+             connects late or reconnects. Discard duplicates by `id`. An idle stream carries a comment every 10 s. A client \
+             that lags by 256 events is disconnected. An event with more than 400 legs is split into several.\n\n\
+             With `workers`, the stream contains only these events:\n\n\
+             - `drain.notice` with those workers' legs, even if there are none, so that no worker moves to a draining node\n\
+             - `drain.move`, if it has legs of those workers\n\
+             - `drain.ended`, without legs and cameras\n\
+             - `drain.cancelled`, `camera.handed_over` and `node.state`, in full\n\n\
+             An agent that has had no contact with any other node for 10 s closes such a stream, because it cannot know \
+             about drains. The client should then connect to another agent.",
         )
         .asks::<events::EventsQuery>()
-        .header("Last-Event-ID", "The id of the last event that came: those after it are told first.")
+        .header("Last-Event-ID", "The ID of the last event received. The events after it are replayed first.")
         .gives_other("text/event-stream");
     api.get("/v1/drain", drain_view)
-        .says("The drain under way, or the last one.")
+        .says("Returns the current drain, or else the most recent one.")
         .gives::<DrainView>()
         .fails(&[StatusCode::NOT_FOUND]);
     api.post("/v1/drain", orders::drain)
-        .says("Begins a drain of this node, or only says what it would do.")
+        .says("Starts or previews a drain of this node.")
         .details(
-            "202 once it has been admitted, 200 with an `outlook` for a `dry_run`. Redis is not asked for \
-             that, and may yet refuse a drain beside another.",
+            "Returns 202 once the drain has been admitted. With `dry_run`, returns 200 with a preview in \
+             `outlook`. A preview does not consult Redis, which may still reject the drain because of a \
+             concurrent one.",
         )
         .needs(Login::Operator)
         .may_take::<DrainOrder>()
@@ -131,113 +135,116 @@ pub(super) fn api() -> Routes {
         .gives_as::<DrainView>(StatusCode::ACCEPTED)
         .refuses::<DrainRefusal>(StatusCode::CONFLICT);
     api.delete("/v1/drain", orders::undrain)
-        .says("Cancels the drain, or brings the drained node back.")
+        .says("Cancels the drain, or returns a drained node to service.")
         .needs(Login::Operator)
         .gives::<DrainView>()
         .refuses::<DrainRefusal>(StatusCode::CONFLICT);
     api.shows("/v1/orchestrators", |now| now.orchestrators.clone())
-        .says("Who decides for each role, the plans, the last decisions.");
+        .says("Returns each role's orchestrator, plan and recent decisions.");
     api.get("/v1/decisions", decisions)
-        .says("Decisions with their inputs and reasons, the newest last.")
-        .details("The orchestrator itself has the last 200, other agents the last ten.")
+        .says("Lists scaling decisions with their inputs and reasons, oldest first.")
+        .details("The orchestrator keeps the last 200 decisions. Other agents know the last ten.")
         .asks::<DecisionsQuery>()
         .gives::<Vec<DecisionView>>();
     api.post("/v1/pause", |app, order| orders::control(app, order, true))
-        .says("Lets a role's orchestrator decide and do nothing.")
+        .says("Pauses autoscaling for a role.")
         .details(
-            "It decides and records, begins and cancels no drain and launches nothing; drains under way go \
-             on. Any agent takes the order, which gossip passes on and every agent keeps.",
+            "The orchestrator still records its decisions, but does not launch machines or start or cancel \
+             drains. Drains in progress continue. Any agent accepts this command. It spreads by gossip, and \
+             every agent stores it.",
         )
         .needs(Login::Operator)
         .takes::<ControlOrder>()
         .gives::<Control>();
     api.post("/v1/resume", |app, order| orders::control(app, order, false))
-        .says("Lets a role's orchestrator act again.")
+        .says("Resumes autoscaling for a role.")
         .needs(Login::Operator)
         .takes::<ControlOrder>()
         .gives::<Control>();
     api.post("/v1/renew", orders::renew)
         .says("Replaces all machines of a role, one at a time.")
         .details(
-            "With `image`, which only `begin` takes, a machine is left to be replaced while its `facts.image` \
-             in `/v1/fleet` is among `old_images`: the others that there were when it was ordered. Without, \
-             while its `load.joined_after` is below `since`. 409 where no cloud launched any machine, or none \
-             says its image.",
+            "Only `begin` accepts `image`. With `image`, a machine is due for replacement while its \
+             `facts.image` in `/v1/fleet` is in `old_images`, the other images in use when the renewal \
+             started. Without `image`, it is due while its `load.joined_after` is less than `since`. \
+             Returns 409 if no machine was launched by a cloud driver, or none reports its image.",
         )
         .needs(Login::Operator)
         .takes::<RenewalOrder>()
         .gives::<Option<Renewal>>()
         .fails(&[StatusCode::CONFLICT]);
     api.post("/v1/protect", |app| orders::protect(app, true))
-        .says("Keeps this node: no plan drains it.")
+        .says("Protects this node from being drained by autoscaling.")
         .details(
-            "No orchestrator replaces it either, and drained by a plan it keeps its instance. An operator can \
-             still drain it.",
+            "The orchestrator does not replace a protected node either. If a plan has already drained the \
+             node, its instance is not terminated. An operator can still drain it.",
         )
         .needs(Login::Operator)
         .gives::<MemberView>();
     api.delete("/v1/protect", |app| orders::protect(app, false))
-        .says("Lets plans drain this node again.")
+        .says("Removes this node's protection from autoscaling.")
         .needs(Login::Operator)
         .gives::<MemberView>();
     api.post("/v1/forget", orders::forget)
-        .says("Has this agent miss a camera, or a load balancer, no more that was removed for good.")
+        .says("Stops this agent from reporting a decommissioned camera or load balancer as missing.")
         .details(
-            "Each agent judges by itself which cameras are missing, so ask all of them, as `mtxfleet forget` \
-             does; one that is down hears it from the others when it starts. 409 while the camera is there.",
+            "Each agent tracks missing cameras independently, so send this to all of them, as `mtxfleet \
+             forget` does. An agent that is down learns it from the others when it starts. Returns 409 \
+             while the camera is online.",
         )
         .needs(Login::Operator)
         .takes::<ForgetOrder>()
         .gives::<Forgotten>()
         .fails(&[StatusCode::CONFLICT]);
     api.post("/v1/reload", orders::reload)
-        .says("Reads this node's configuration again, and takes what can change while the agent runs.")
-        .details("409 with every error of the file when it is wrong; then nothing has changed.")
+        .says("Reloads this node's configuration and applies the keys that can change at runtime.")
+        .details("If the file is invalid, returns 409 with all of its errors and changes nothing.")
         .needs(Login::Operator)
         .gives::<ReloadView>()
         .fails(&[StatusCode::CONFLICT]);
     api.post("/v1/worker-reports", orders::worker_report)
-        .says("Takes what a worker reports on a drain, for whichever node it concerns.")
+        .says("Accepts a worker's report on the drain of any node.")
         .needs(Login::Worker)
         .takes::<WorkerReport>()
         .gives_as::<orders::Accepted>(StatusCode::ACCEPTED);
     api.get("/v1/worker-records", worker_records)
-        .says("What AI workers told this agent of themselves.")
+        .says("Lists the status records that workers have sent to this agent.")
         .gives::<WorkersView>();
     api.post("/v1/worker-records", orders::worker_records)
-        .says("Takes what balancers, and workers that reach no Redis, say of themselves.")
-        .details("Every 3 s. An agent keeps 5,000 records for a minute.")
+        .says("Accepts status records from balancers, and from workers that cannot reach Redis.")
+        .details("Workers send a record every 3 s. An agent keeps up to 5,000 records, each for one minute.")
         .needs(Login::Worker)
         .takes::<ToldRecords>()
         .gives_as::<orders::Accepted>(StatusCode::ACCEPTED);
     api.get("/v1/recordings/{*stream}", recordings::list)
-        .says("What recordings of a stream there are, and where.")
+        .says("Lists the recordings of a stream and the nodes that have them.")
         .details(
-            "Every ingestion node that is there is asked, in service or not, since whoever had a stream \
-             before keeps its recording. Without a time nodes list their newest 2,880 segments; without \
-             `start` the archive, whose `node` is `archive`, tells of its last 30 days. Where a list would be \
-             too long, `unanswered` names the archive and the `start` to go on with.",
+            "Every live ingestion node is queried, even if it is out of service, because former owners keep \
+             their recordings. Without a time range, each node lists its newest 2,880 segments. Without \
+             `start`, the archive lists its last 30 days, with `archive` as the `node`. If the archive's \
+             list is truncated, `unanswered` gives the `start` for the next request.",
         )
         .needs(Login::Reader)
         .asks::<recordings::ListQuery>()
         .gives::<RecordingsView>();
     api.get("/v1/playback/{*stream}", recordings::playback)
-        .says("A recording, as fragmented MP4; or what frames a file of it has.")
+        .says("Returns a recording as fragmented MP4, or the frame index of a segment.")
         .details(
-            "As MediaMTX writes it, from the keyframe at or before `start`, as far as it was written: the \
-             last 200 ms come late. The archive's ends where recording began anew: ask again for what \
-             follows. 404 when nothing is recorded there and then. 128 answers at a time for each agent, and \
-             503 over that: ask for a minute at a time, so that all get their turn. A piece that does not \
-             come within 10 s ends the answer.",
+            "Playback starts at the last keyframe at or before `start` and covers what MediaMTX has written \
+             so far, which lags by 200 ms. Playback from the archive ends where recording was restarted, \
+             so request the rest separately. Returns 404 if nothing was recorded at that time.\n\nEach \
+             agent serves up to 128 playback requests at once and returns 503 beyond that. Request one \
+             minute at a time so that other clients get their turn. The response ends if its source sends \
+             no data for 10 s.",
         )
         .needs(Login::Reader)
         .asks::<recordings::PlaybackQuery>()
         .gives_other("video/mp4")
         .gives::<serde_json::Value>()
         .fails(&[StatusCode::NOT_FOUND, StatusCode::BAD_GATEWAY]);
-    api.get(openapi::ADDRESS, document).says("This document.").gives::<serde_json::Value>();
+    api.get(openapi::ADDRESS, document).says("Returns the OpenAPI document.").gives::<serde_json::Value>();
     api.get("/page.json", page_news)
-        .says("What has changed on the status page; its form is the page's own.")
+        .says("Returns updates for the status page, in a private format.")
         .asks::<NewsQuery>()
         .gives::<serde_json::Value>();
     fleet_settings::add_to(&mut api);
@@ -246,35 +253,34 @@ pub(super) fn api() -> Routes {
     api
 }
 
-/// It is the same as long as the agent runs.
+/// Serves the OpenAPI document. It is built once, because it never changes while the agent runs.
 async fn document() -> Response {
     static TEXT: LazyLock<Bytes> = LazyLock::new(|| openapi::document().to_string().into());
     json(TEXT.clone())
 }
 
-/// The node takes new sessions.
+/// The node accepts new sessions.
 #[derive(Debug, Serialize, JsonSchema)]
 struct Ready {
     /// Always true.
     ready: bool,
 }
 
-/// For the status page.
 async fn page_news(app: AppState, query: Result<Query<NewsQuery>, QueryRejection>) -> Result<Response, ApiError> {
     let Query(asked) =
-        query.map_err(|_| ApiError::bad("there are `since`, which the last answer gave, and `all`, which is 1"))?;
+        query.map_err(|_| ApiError::bad("invalid query: the parameters are `since`, from the previous response, and `all=1`"))?;
     app.live.answer(app.snapshot.clone(), Some(&app.workers), &asked).await.map(json)
 }
 
-/// This process works: its HTTP answers and its event loop runs.
+/// The liveness probe. It succeeds while the HTTP server and the event loop are running.
 async fn livez(app: AppState) -> Result<&'static str, ApiError> {
     if app.requests.is_closed() {
-        return Err(ApiError::unavailable("the agent's event loop has ended; restart the agent"));
+        return Err(ApiError::unavailable("the agent's event loop has stopped: restart the agent"));
     }
     Ok("ok\n")
 }
 
-/// This node can take new sessions.
+/// The readiness probe. It succeeds if this node accepts new sessions.
 async fn readyz(app: AppState) -> Result<Json<Ready>, ApiError> {
     app.now().ready.as_ref().map_err(|reasons| ApiError::not_ready(reasons))?;
     Ok(Json(Ready { ready: true }))
@@ -287,7 +293,7 @@ async fn metrics(app: AppState) -> Result<Response, ApiError> {
 async fn drain_view(app: AppState) -> Result<Response, ApiError> {
     let now = app.now();
     if now.drain.is_none() {
-        let text = "this node is in no drain, and remembers none; POST /v1/drain begins one";
+        let text = "this node has no current or previous drain: POST /v1/drain starts one";
         return Err(ApiError::not_found(text));
     }
     app.answers.json("/v1/drain", &now, |now| now.drain.clone())
@@ -296,15 +302,15 @@ async fn drain_view(app: AppState) -> Result<Response, ApiError> {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct DecisionsQuery {
-    /// Of both without it.
+    /// Restricts the list to one role. By default, both are included.
     role: Option<Role>,
-    /// How many, all that are known without it.
+    /// The number of most recent decisions to return. By default, all known ones are returned.
     last: Option<usize>,
 }
 
 async fn decisions(app: AppState, query: Result<Query<DecisionsQuery>, QueryRejection>) -> Result<Response, ApiError> {
     let Query(query) = query.map_err(|_| {
-        ApiError::bad("there are `role`, which is ingestion or distribution, and `last`, how many to show")
+        ApiError::bad("invalid query: `role` must be ingestion or distribution, and `last` a number")
     })?;
     let now = app.now();
     let of_role: Vec<_> = now.decisions.iter().filter(|view| query.role.is_none_or(|role| view.role == role)).collect();
@@ -318,7 +324,7 @@ async fn record(app: AppState) -> Result<Response, ApiError> {
     let file = Arc::clone(&app.record);
     let read = tokio::task::spawn_blocking(move || file.content()).await;
     let Ok(Ok(record)) = read else {
-        return Err(ApiError::not_found("this agent has written none yet; it does so every minute"));
+        return Err(ApiError::not_found("this agent has not saved its availability history yet, which it does once a minute"));
     };
     record.map(json)
 }
@@ -329,7 +335,7 @@ async fn worker_records(app: AppState) -> Result<Response, ApiError> {
 
 async fn workers(app: AppState) -> Result<Response, ApiError> {
     let found = app.workers.read().await.map_err(|why| {
-        ApiError::unavailable(format!("workers' figures are in Redis, which cannot be read now: {why}"))
+        ApiError::unavailable(format!("cannot read worker records from Redis: {why}"))
     })?;
     app.answers.workers(&found)
 }
@@ -340,11 +346,11 @@ async fn unknown(request: Request) -> ApiError {
         there.dedup();
         there.join(", ")
     });
-    ApiError::not_found(format!("there is no {}; there are {}", request.uri().path(), *THERE))
+    ApiError::not_found(format!("{} does not exist. The available paths are {}", request.uri().path(), *THERE))
 }
 
 async fn wrong_method(request: Request) -> ApiError {
     let text =
-        format!("{} does not take {}; the header `Allow` says what it takes", request.uri().path(), request.method());
+        format!("{} does not support {}: the `Allow` header lists the supported methods", request.uri().path(), request.method());
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, text)
 }

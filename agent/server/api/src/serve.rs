@@ -1,4 +1,4 @@
-//! Connections: how many, and how long each may take for what.
+//! Accepts HTTP connections, with or without TLS, and enforces the limits on connection count and client speed.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -24,16 +24,17 @@ use super::error::{ApiError, PROBLEM};
 use super::metrics::Collector;
 use super::places::{ClientLimit, Permit};
 
-/// What a client may take.
+/// The resource limits for HTTP clients.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
-    /// Connections at a time, those of event clients among them, half of them for one address. More are told 503 and closed.
+    /// The maximum number of connections, including event streams. One address may use half of them. Further
+    /// connections get a 503 response.
     pub connections: usize,
-    /// Until the whole head of a request is there; also how long a connection may idle between two requests.
+    /// The timeout for receiving request headers. It is also the idle timeout between requests.
     pub head_within: Duration,
-    /// A client that takes neither all that there is for it nor [`ENOUGH`] for this long is dropped.
+    /// A client is disconnected if, within this time, it reads neither all pending data nor [`MIN_PROGRESS_BYTES`].
     pub stall: Duration,
-    /// Bytes of long answers that there are at a time, for all clients together.
+    /// The memory budget in bytes for large responses, shared by all clients.
     pub answers: usize,
 }
 
@@ -48,16 +49,16 @@ impl Default for Limits {
     }
 }
 
-/// Bytes: 35 kbit/s is the least that somebody reads a long answer with.
+/// The amount that a client must read per stall timeout. It corresponds to 35 kbit/s.
 const ENOUGH: usize = 64 * 1024;
 
-/// Bytes of a request's head and of what is read ahead, at most.
+/// The size limit for request headers and read-ahead data.
 const BUFFER: usize = 32 * 1024;
 
-/// For who comes when there are too many; no request is read before it.
+/// The response for clients over the connection limit. It is sent without reading a request.
 static TOO_MANY: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let body =
-        ApiError::unavailable("too many connections, or too many from your address; try again in a while").body(None);
+        ApiError::unavailable("too many connections in total or from your address, try again later").body(None);
     let head = format!(
         "HTTP/1.1 503 Service Unavailable\r\ncontent-type: {PROBLEM}\r\nretry-after: 1\r\nconnection: close\r\n\
          content-length: {}\r\n\r\n",
@@ -72,22 +73,22 @@ pub(super) struct Counts {
     refused: AtomicU64,
 }
 
-/// How clients of one listener come.
+/// The TLS settings of one listener.
 #[derive(Clone)]
 pub(super) struct Tls {
     pub acceptor: TlsAcceptor,
-    /// Else it is for those who begin with it.
+    /// If false, the listener also accepts plain HTTP and detects TLS from the first byte.
     pub is_required: bool,
 }
 
-/// What TLS begins with (RFC 8446, section 5.1), and no request.
+/// The content type of a TLS handshake record (RFC 8446, section 5.1). No HTTP request starts with this byte.
 const HANDSHAKE: u8 = 22;
 
 pub(super) async fn run(listener: TcpListener, tls: Tls, router: Router, counts: Arc<Counts>, limits: Limits) {
     let places = ClientLimit::new(limits.connections);
-    // Ends all connections when this task is aborted.
+    // Dropping the set closes all connections when this task is aborted.
     let mut connections = JoinSet::new();
-    // Of these, in what all listeners count together.
+    // This listener's current contribution to `counts.open`, which all listeners share.
     let mut counted = 0;
     loop {
         tokio::select! {
@@ -106,8 +107,8 @@ pub(super) async fn run(listener: TcpListener, tls: Tls, router: Router, counts:
                     }
                 },
                 Err(error) => {
-                    // Out of file descriptors, most likely: a pause lets some be closed.
-                    tracing::warn!(%error, "the HTTP API could not accept a connection");
+                    // The process has probably run out of file descriptors. Pause so that some can be closed.
+                    tracing::warn!(%error, "cannot accept an HTTP connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             },
@@ -129,7 +130,7 @@ async fn serve(stream: TcpStream, (remote, _place): (Remote, Permit), tls: Tls, 
     }
 }
 
-/// Who is at the other end of the connection; stands among a request's extensions.
+/// The client's address, stored as a request extension.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Remote(pub IpAddr);
 
@@ -146,17 +147,17 @@ where
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(limits.head_within).max_buf_size(BUFFER);
     if let Err(error) = builder.serve_connection(io, service).await {
-        tracing::debug!(%error, "an HTTP connection ended early");
+        tracing::debug!(%error, "HTTP connection closed with an error");
     }
 }
 
-/// A connection that fails once its client has been slower than [`Limits::stall`] allows.
+/// Wraps a connection and fails writes once the client has stalled for longer than [`Limits::stall`].
 struct Unstalled<S> {
     stream: S,
     limit: Duration,
-    /// While there is more than the client takes at once.
+    /// The timer that runs while the client is not accepting all pending data.
     stalled: Option<Pin<Box<Sleep>>>,
-    /// Bytes since then.
+    /// The number of bytes written since the timer started.
     taken: usize,
 }
 
@@ -165,7 +166,7 @@ impl<S> Unstalled<S> {
         Self { stream, limit, stalled: None, taken: 0 }
     }
 
-    /// `taken`: how many bytes it took of those that there were.
+    /// Updates the stall timer after a write. `taken` returns the number of bytes written and the number offered.
     fn watch<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -215,7 +216,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Unstalled<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        // Where there is TLS, the end of an answer waits here.
+        // With TLS, the end of a response is written during the flush, so that can stall too.
         let poll = Pin::new(&mut self.stream).poll_flush(cx);
         self.watch(cx, poll, |()| (0, 0))
     }
@@ -229,10 +230,10 @@ figures! {
     FIGURES;
     gauge OPEN = "mtxfleet_http_connections", "Open connections to the HTTP API.";
     counter REFUSED = "mtxfleet_http_connections_refused_total",
-        "Connections to the HTTP API refused, there being too many, in all or from one address.";
-    gauge CLIENTS = "mtxfleet_event_clients", "Clients of `/v1/events`.";
-    counter SLOW = "mtxfleet_event_clients_dropped_total", "Clients of `/v1/events` dropped for being too slow.";
-    counter PUBLISHED = "mtxfleet_events_total", "Events handed to `/v1/events`.";
+        "Connections to the HTTP API rejected because of the total or per-address limit.";
+    gauge CLIENTS = "mtxfleet_event_clients", "Connected clients of `/v1/events`.";
+    counter SLOW = "mtxfleet_event_clients_dropped_total", "Clients of `/v1/events` disconnected for being too slow.";
+    counter PUBLISHED = "mtxfleet_events_total", "Events published to `/v1/events`.";
 }
 pub(super) fn collector(counts: Arc<Counts>, feed: EventFeed) -> Collector {
     Box::new(move || {

@@ -1,11 +1,13 @@
-//! Cameras that deliver nothing are streams too, for whoever looks for one: with their node, and why it gets nothing.
+//! Adds pulled cameras that send no data to the stream list, with their node and the reason. They would otherwise be
+//! missing from the list.
 
 use std::collections::BTreeMap;
 
 use mtxfleet_wire::{FleetView, Liveness, NodeId, StreamName, StreamReport, StreamView, UnixMillis};
 
-/// Those that the nodes name. MediaMTX lists a path without its source only while somebody waits for it. `owned`: whether the node that
-/// tries to get one is shown as its owner; programs take that for one that has it.
+/// Merges the unreachable cameras that nodes report into `streams`. MediaMTX lists a path without a source only while a
+/// reader waits for it. `owned` marks the pulling node as the owner. API clients must not get that, because they would
+/// assume that the node has the stream.
 pub(super) fn among(mut streams: Vec<StreamView>, fleet: &FleetView, owned: bool) -> Vec<StreamView> {
     let living = fleet.members.iter().filter(|member| member.liveness != Liveness::Dead);
     let reports = living.filter_map(|member| Some((&member.node, member.cameras.as_ref()?)));

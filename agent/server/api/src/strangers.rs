@@ -1,4 +1,4 @@
-//! Who is connected to this node's MediaMTX and has no login that would let it in again.
+//! Finds the clients that are connected to this node's MediaMTX but would be rejected if they reconnected.
 
 use mtxfleet_auth::{Doorman, Question};
 use mtxfleet_config_reader::FLEET_USER;
@@ -6,10 +6,10 @@ use mtxfleet_mediamtx::{ClientSession, MediaMtx};
 use mtxfleet_node::server::sample::{Protocol, ServerProblem, SessionState};
 use mtxfleet_wire::{StrangerView, split_ticket_user};
 
-/// All of them now.
+/// Lists the currently connected clients that lack valid credentials.
 ///
 /// # Errors
-/// MediaMTX does not say who is connected.
+/// Fails if MediaMTX's client list cannot be fetched.
 pub async fn here(mediamtx: &MediaMtx, doorman: &Doorman) -> Result<Vec<StrangerView>, ServerProblem> {
     Ok(mediamtx.clients().await?.into_iter().filter_map(|session| without_credentials(session, doorman)).collect())
 }

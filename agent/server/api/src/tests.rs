@@ -1,4 +1,4 @@
-//! The API as clients see it, over real sockets but where only time matters.
+//! Tests of the API from a client's point of view. They use real sockets, except where a paused clock is needed.
 
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ fn event(number: usize) -> FleetEvent {
     }
 }
 
-/// Somebody on this machine who wants all events.
+/// Returns a subscription to all events from a local client.
 fn here(replay: Replay) -> Listener {
     Listener { from: [127, 0, 0, 1].into(), replay, workers: None }
 }
@@ -115,15 +115,15 @@ fn tokens() -> HttpSettings {
     }
 }
 
-/// Who lets in whom these lines of `[access]` name.
+/// Builds an authenticator from the given `[access]` configuration.
 fn doorman(access: &str) -> Arc<mtxfleet_auth::Doorman> {
     install_crypto();
     let read = |root: section::Section<'_>| mtxfleet_auth::settings::access(&root.table("access"), false);
-    let access = section::read(access, "agent.toml", read).expect("good");
-    Arc::new(mtxfleet_auth::Doorman::new(access.as_ref(), Vec::new()).expect("made"))
+    let access = section::read(access, "agent.toml", read).expect("valid");
+    Arc::new(mtxfleet_auth::Doorman::new(access.as_ref(), Vec::new()).expect("created"))
 }
 
-/// What a router answers by, without a server.
+/// Builds the router's state without starting a server.
 fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequest>) -> routes::App {
     let auth = Arc::new(auth::Auth::new(keys()));
     install_crypto();
@@ -165,7 +165,7 @@ impl Api {
     }
 
     async fn get(&self, path: &str) -> (u16, String) {
-        let response = self.client.get(self.url(path)).send().await.expect("an answer");
+        let response = self.client.get(self.url(path)).send().await.expect("a response");
         (response.status().as_u16(), response.text().await.expect("a body"))
     }
 
@@ -174,7 +174,7 @@ impl Api {
         if let Some(token) = token {
             request = request.bearer_auth(token);
         }
-        let response = request.send().await.expect("an answer");
+        let response = request.send().await.expect("a response");
         (response.status().as_u16(), response.json().await.expect("JSON"))
     }
 }
@@ -198,7 +198,7 @@ async fn any_agent_knows_what_workers_told_the_others_whether_there_is_a_redis_o
     };
     assert_eq!(tell(&told, None, &[record("cam1", 1)]).await, 401);
     assert_eq!(tell(&told, Some("worker"), &[record("cam1", 2), record("cam2", 2)]).await, 202);
-    // It lost that agent, and tells another one.
+    // The worker loses its agent and reports to another one.
     assert_eq!(tell(&other, Some("worker"), &[record("cam1", 3)]).await, 202);
     let read = async || -> mtxfleet_wire::WorkersView {
         let (status, body) = other.get("/v1/workers").await;
@@ -213,7 +213,7 @@ async fn any_agent_knows_what_workers_told_the_others_whether_there_is_a_redis_o
     other.snapshot.send_replace(Arc::new(snapshot.clone()));
     let view = read().await;
     assert_eq!((view.workers, view.whole), (vec![record("cam1", 3), record("cam2", 2)], true));
-    // One that does not answer may know of more.
+    // An unresponsive agent may have more records, so the view becomes incomplete.
     member.facts.as_mut().expect("set").http = "http://127.0.0.1:1".to_owned();
     snapshot.fleet.members[1] = member;
     other.snapshot.send_replace(Arc::new(snapshot));
@@ -226,14 +226,14 @@ async fn any_agent_knows_what_workers_told_the_others_whether_there_is_a_redis_o
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let workers = tokio::time::timeout(LIMIT, asked_anew).await.expect("within a second");
+    let workers = tokio::time::timeout(LIMIT, asked_anew).await.expect("the cached result should expire");
     assert_eq!(workers, [record("cam1", 3)]);
 }
 
 #[tokio::test]
 async fn workers_figures_are_503_while_redis_cannot_be_read_and_no_agent_has_any() {
     let registry = mtxfleet_registry::RegistrySettings {
-        // Nothing listens there.
+        // Nothing listens on this port.
         url: "redis://127.0.0.1:1".to_owned(),
         authority: None,
         cluster: mtxfleet_wire::ClusterName::new("test").expect("name"),
@@ -246,18 +246,18 @@ async fn workers_figures_are_503_while_redis_cannot_be_read_and_no_agent_has_any
     let workers = Some(registry.worker_records());
     let (status, body) =
         api_with(HttpSettings { workers, ..tokens() }, Limits::default()).await.get("/v1/workers").await;
-    assert!(status == 503 && body.contains("Redis, which cannot be read now"), "{status} {body}");
+    assert!(status == 503 && body.contains("cannot read worker records from Redis"), "{status} {body}");
 }
 
-/// Answers one order.
+/// Replies to one drain or undrain command.
 async fn answer(requests: &mut mpsc::Receiver<HttpRequest>, with: Result<DrainView, DrainRefusal>) -> DrainOrder {
-    match requests.recv().await.expect("an order") {
+    match requests.recv().await.expect("a command") {
         HttpRequest::Drain { order, answer } => {
-            answer.send(with).expect("somebody waits");
+            answer.send(with).expect("the caller is waiting");
             order
         }
         HttpRequest::Undrain { answer } => {
-            answer.send(with).expect("somebody waits");
+            answer.send(with).expect("the caller is waiting");
             DrainOrder::default()
         }
         other => panic!("{other:?}"),
@@ -288,7 +288,7 @@ async fn reads_show_the_newest_snapshot() {
 async fn a_process_whose_event_loop_ended_is_not_alive() {
     let Api { server, client, requests, snapshot: _snapshot, .. } = api().await;
     drop(requests);
-    let response = client.get(format!("http://{}/livez", server.address())).send().await.expect("an answer");
+    let response = client.get(format!("http://{}/livez", server.address())).send().await.expect("a response");
     assert_eq!(response.status().as_u16(), 503);
 }
 
@@ -306,7 +306,7 @@ async fn nothing_is_changed_without_the_right_token() {
             assert_eq!(status, 403);
             let text = body["error"].as_str().expect("text");
             assert!(
-                text.contains("set `worker_token`") || text.contains("set `token` or `token_file` in section [http]"),
+                text.contains("Set `worker_token`") || text.contains("Set `token` or `token_file` in the [http]"),
                 "{text}"
             );
         }
@@ -318,7 +318,7 @@ async fn nothing_is_changed_without_the_right_token() {
         }
     }
     assert_eq!(api.send(Method::POST, "/v1/worker-reports", Some("wrong"), "{}").await.0, 401);
-    assert!(api.requests.try_recv().is_err(), "an order without a token came through");
+    assert!(api.requests.try_recv().is_err(), "an unauthorized command reached the event loop");
 }
 
 #[tokio::test]
@@ -334,39 +334,39 @@ async fn pauses_and_protection_need_a_token_and_are_answered() {
     let (status, body) = api.send(Method::POST, "/v1/pause", Some("secret"), r#"{"role":"relay"}"#).await;
     assert!(status == 400 && body["error"].as_str().is_some_and(|text| text.contains("relay")), "{body}");
 
-    let taken = async |requests: &mut mpsc::Receiver<HttpRequest>| match requests.recv().await.expect("an order") {
+    let taken = async |requests: &mut mpsc::Receiver<HttpRequest>| match requests.recv().await.expect("a command") {
         HttpRequest::Control { order, paused, answer } => {
             let why = order.why.clone();
             let (role, at) = (order.role, UnixMillis(9));
             let control = Control { role, paused, version: 3, by: node(), why, at, renewal: None };
-            answer.send(control).expect("somebody waits");
+            answer.send(control).expect("the caller is waiting");
         }
         HttpRequest::Protect { protected, answer } => {
             assert!(protected);
-            answer.send(Snapshot::starting("test", &node(), UnixMillis(1)).node).expect("somebody waits");
+            answer.send(Snapshot::starting("test", &node(), UnixMillis(1)).node).expect("the caller is waiting");
         }
         other => panic!("{other:?}"),
     };
     let url = api.url("/v1/pause");
     let pause = api.client.post(url).bearer_auth("secret").body(order).send();
     let (response, ()) = tokio::join!(pause, taken(&mut api.requests));
-    let control: Control = response.expect("an answer").json().await.expect("a control");
+    let control: Control = response.expect("a response").json().await.expect("a control");
     assert_eq!((control.paused, control.version, control.why.as_str()), (true, 3, "load test"));
     let url = api.url("/v1/protect");
     let protect = api.client.post(url).bearer_auth("secret").send();
     let (response, ()) = tokio::join!(protect, taken(&mut api.requests));
-    assert_eq!(response.expect("an answer").status().as_u16(), 200);
+    assert_eq!(response.expect("a response").status().as_u16(), 200);
 }
 
 #[tokio::test]
 async fn a_new_image_is_ordered_only_where_machines_say_theirs() {
     let api = api().await;
     let order = r#"{"role":"distribution","image":"ami-2"}"#;
-    for (instance, why) in [(None, "no cloud has launched"), (Some("i-1"), "leave the image out")] {
+    for (instance, why) in [(None, "launched by a cloud driver"), (Some("i-1"), "omit the image")] {
         let mut snapshot = full_snapshot();
         let mut machine = snapshot.node.clone();
         let instance = instance.map(|id| mtxfleet_wire::InstanceId::new(id).expect("valid"));
-        machine.facts.as_mut().expect("it has some").instance = instance;
+        machine.facts.as_mut().expect("the fixture has facts").instance = instance;
         snapshot.fleet.members = vec![machine];
         api.snapshot.send_replace(Arc::new(snapshot));
         let (status, body) = api.send(reqwest::Method::POST, "/v1/renew", Some("secret"), order).await;
@@ -408,14 +408,14 @@ async fn a_drain_is_ordered_answered_and_refused() {
         tokio::join!(post(r#"{"force":true,"keep":true,"reason":"upgrade"}"#), answer(&mut requests, Ok(drain_view())));
     let ordered = DrainOrder { force: true, keep: true, reason: "upgrade".to_owned(), ..DrainOrder::default() };
     assert_eq!(order, ordered);
-    let response = response.expect("an answer");
+    let response = response.expect("a response");
     assert_eq!(response.status().as_u16(), 202);
     assert_eq!(response.json::<DrainView>().await.expect("a view"), drain_view());
 
     let refusal = DrainRefusal::BelowMinimum { role: Role::Distribution, serving: 1, minimum: 2 };
     let (response, order) = tokio::join!(post(""), answer(&mut requests, Err(refusal.clone())));
     assert_eq!(order, DrainOrder::default());
-    let response = response.expect("an answer");
+    let response = response.expect("a response");
     assert_eq!(response.status().as_u16(), 409);
     let body: Value = response.json().await.expect("JSON");
     assert_eq!(body["error"], refusal.to_string());
@@ -424,11 +424,11 @@ async fn a_drain_is_ordered_answered_and_refused() {
 
     let (response, order) = tokio::join!(post(r#"{"dry_run":true}"#), answer(&mut requests, Ok(drain_view())));
     assert!(order.dry_run);
-    assert_eq!(response.expect("an answer").status().as_u16(), 200, "nothing was begun");
+    assert_eq!(response.expect("an answer").status().as_u16(), 200, "a dry run should not start a drain");
 
     let undrain = client.request(Method::DELETE, &url).bearer_auth("secret").send();
     let (response, _) = tokio::join!(undrain, answer(&mut requests, Err(DrainRefusal::NotDraining)));
-    assert_eq!(response.expect("an answer").status().as_u16(), 409);
+    assert_eq!(response.expect("a response").status().as_u16(), 409);
 }
 
 #[tokio::test]
@@ -441,7 +441,7 @@ async fn a_worker_reports_with_any_token_and_who_came_is_counted() {
         leg: LegId::new("l").expect("id"),
         counters: Some(mtxfleet_wire::StitchCounters { frames: 90, ..Default::default() }),
     };
-    // Some programs know no whole numbers.
+    // Some clients write integers as floats.
     let body = serde_json::to_string(&report).expect("JSON").replace("90", "90.0");
     for token in ["worker", "secret", "agent"] {
         assert_eq!(api.send(Method::POST, "/v1/worker-reports", Some(token), &body).await.0, 202);
@@ -469,8 +469,8 @@ async fn bad_requests_get_an_error_that_says_what_is_wrong() {
         (Method::POST, "/v1/drain", "{", 400, "EOF"),
         (Method::POST, "/v1/drain", long.as_str(), 413, "64 KiB"),
         (Method::POST, "/v1/worker-reports", "[]", 400, "expected"),
-        (Method::PUT, "/v1/drain", "", 405, "does not take PUT"),
-        (Method::DELETE, "/v1/node", "", 405, "does not take DELETE"),
+        (Method::PUT, "/v1/drain", "", 405, "does not support PUT"),
+        (Method::DELETE, "/v1/node", "", 405, "does not support DELETE"),
         (Method::GET, "/v2/node", "", 404, "/v1/node"),
         (Method::GET, "/v1/events?replay=many", "", 400, "replay"),
     ];
@@ -479,7 +479,7 @@ async fn bad_requests_get_an_error_that_says_what_is_wrong() {
         assert_eq!(status, wanted, "{method} {path}");
         assert!(answer["error"].as_str().is_some_and(|text| text.contains(says)), "{method} {path}: {answer}");
     }
-    assert!(api.requests.try_recv().is_err(), "a bad order came through");
+    assert!(api.requests.try_recv().is_err(), "an invalid command reached the event loop");
 }
 
 #[tokio::test(start_paused = true)]
@@ -493,26 +493,26 @@ async fn an_order_that_nobody_answers_ends_in_time() {
         request.body(axum::body::Body::empty()).expect("a request")
     };
     let began = tokio::time::Instant::now();
-    let response = service.call(request()).await.expect("an answer");
+    let response = service.call(request()).await.expect("a response");
     assert_eq!(response.status().as_u16(), 503);
     assert!(began.elapsed() >= Duration::from_secs(5) && began.elapsed() < Duration::from_secs(6));
-    // The first order is still in the queue, which holds one: the second is refused at once.
+    // The first command still fills the one-slot queue, so the second is rejected immediately.
     let began = tokio::time::Instant::now();
-    assert_eq!(service.call(request()).await.expect("an answer").status().as_u16(), 503);
+    assert_eq!(service.call(request()).await.expect("a response").status().as_u16(), 503);
     assert!(began.elapsed() < Duration::from_secs(1));
     drop(requests);
 }
 
-/// The ids of the next `count` events of an SSE response.
+/// Reads the next `count` events of a server-sent event stream and returns their IDs.
 async fn ids(response: reqwest::Response, count: usize) -> Vec<String> {
     let mut text = String::new();
     let mut chunks = response.bytes_stream();
     let read = async {
         while text.matches("\ndata: ").count() < count || !text.ends_with("\n\n") {
-            text += std::str::from_utf8(&chunks.next().await.expect("goes on").expect("bytes")).expect("UTF-8");
+            text += std::str::from_utf8(&chunks.next().await.expect("the stream continues").expect("bytes")).expect("UTF-8");
         }
     };
-    tokio::time::timeout(LIMIT, read).await.expect("the events come in time");
+    tokio::time::timeout(LIMIT, read).await.expect("timed out waiting for events");
     text.lines().filter_map(|line| line.strip_prefix("id: ")).map(str::to_owned).collect()
 }
 
@@ -526,15 +526,15 @@ async fn events_come_live_and_those_missed_come_again() {
         let request = api.client.get(api.url(&format!("/v1/events{query}")));
         last.into_iter().fold(request, |request, id| request.header("last-event-id", id)).send()
     };
-    let response = open("?replay=2", None).await.expect("an answer");
+    let response = open("?replay=2", None).await.expect("a response");
     assert_eq!(response.headers()["content-type"], "text/event-stream");
     api.feed.publish(&event(300));
     assert_eq!(ids(response, 3).await, ["e298", "e299", "e300"]);
-    let response = open("", Some("e297")).await.expect("an answer");
+    let response = open("", Some("e297")).await.expect("a response");
     assert_eq!(ids(response, 3).await, ["e298", "e299", "e300"]);
-    // Last seen before the oldest that is kept, or never: all that is kept.
+    // If the last seen event is no longer retained or is not given, all retained events are replayed.
     for last in [Some("e1"), None] {
-        let all = ids(open("", last).await.expect("an answer"), 256).await;
+        let all = ids(open("", last).await.expect("a response"), 256).await;
         assert_eq!((all.len(), all[0].as_str(), all[255].as_str()), (256, "e45", "e300"));
     }
 }
@@ -542,10 +542,10 @@ async fn events_come_live_and_those_missed_come_again() {
 #[tokio::test]
 async fn an_event_is_named_and_carries_the_same_json_as_elsewhere() {
     let feed = EventFeed::default();
-    let mut stream = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a place"));
+    let mut stream = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a client slot"));
     feed.publish(&event(7));
     let _opening = stream.next().await;
-    let frame = stream.next().await.expect("goes on").expect("no error");
+    let frame = stream.next().await.expect("the stream continues").expect("no error");
     let text = std::str::from_utf8(&frame).expect("UTF-8");
     let data = text.strip_prefix("id: e7\nevent: node.suspected\ndata: ").expect(text).trim_end();
     assert_eq!(serde_json::from_str::<FleetEvent>(data).expect("an event"), event(7));
@@ -554,11 +554,11 @@ async fn an_event_is_named_and_carries_the_same_json_as_elsewhere() {
 #[tokio::test(start_paused = true)]
 async fn a_quiet_stream_is_kept_alive() {
     let feed = EventFeed::default();
-    let mut stream = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a place"));
+    let mut stream = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a client slot"));
     let _opening = stream.next().await;
     let began = tokio::time::Instant::now();
     for _ in 0..3 {
-        assert_eq!(stream.next().await.expect("goes on").expect("no error"), ": keep-alive\n\n");
+        assert_eq!(stream.next().await.expect("the stream continues").expect("no error"), ": keep-alive\n\n");
     }
     assert_eq!(began.elapsed().as_secs(), 30);
 }
@@ -566,26 +566,26 @@ async fn a_quiet_stream_is_kept_alive() {
 #[tokio::test]
 async fn a_client_too_slow_is_dropped_and_too_many_are_refused() {
     let feed = EventFeed::default();
-    let mut slow = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a place"));
+    let mut slow = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a client slot"));
     for number in 0..300 {
         feed.publish(&event(number));
     }
     let _opening = slow.next().await;
-    assert!(slow.next().await.is_none(), "a client that is 300 events behind goes on");
+    assert!(slow.next().await.is_none(), "a client that lags by 300 events should be disconnected");
     assert_eq!(feed.dropped(), 1);
     drop(slow);
     let clients: Vec<_> = std::iter::from_fn(|| feed.subscribe(here(Replay::Last(0)))).take(2_000).collect();
     assert_eq!(clients.len(), 1_024);
     drop(clients);
-    assert!(feed.subscribe(here(Replay::Last(0))).is_some(), "places of clients that left are not given again");
+    assert!(feed.subscribe(here(Replay::Last(0))).is_some(), "slots of disconnected clients should be reused");
 }
 
-/// All that the server sends until it closes.
+/// Reads until the server closes the connection.
 async fn until_closed(stream: &mut TcpStream) -> String {
     let mut text = Vec::new();
     let read = tokio::time::timeout(LIMIT, stream.read_to_end(&mut text)).await;
-    // A reset is a close too.
-    let _ = read.expect("the server closes in time");
+    // A connection reset also counts as closed.
+    let _ = read.expect("the server should close the connection");
     String::from_utf8_lossy(&text).into_owned()
 }
 
@@ -604,7 +604,7 @@ async fn connections_are_bounded_in_number_and_in_time() {
     assert!(head.contains(&format!("content-length: {}", body.len())), "{refused}");
     serde_json::from_str::<Value>(body).expect("JSON");
 
-    // Neither of the two ever finishes a request: both lose their place.
+    // Neither client ever completes a request, so both are disconnected.
     until_closed(&mut idle).await;
     until_closed(&mut slow).await;
     assert_eq!(api.get("/livez").await.0, 200);
@@ -622,13 +622,13 @@ async fn a_client_that_does_not_read_its_answer_is_dropped() {
     api.snapshot.send_replace(Arc::new(snapshot));
     let mut slow = TcpStream::connect(api.server.address()).await.expect("connects");
     slow.write_all(b"GET /v1/streams HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("sent");
-    // Its place, the only one, is free again though it still holds the connection.
+    // The only slot becomes free again, although the client keeps its socket open.
     let free = async {
         while api.client.get(api.url("/livez")).send().await.map_or(true, |r| r.status().as_u16() != 200) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(6 * LIMIT, free).await.expect("the slow client loses its place");
+    tokio::time::timeout(6 * LIMIT, free).await.expect("the slow client should lose its slot");
     drop(slow);
 }
 
@@ -649,7 +649,7 @@ async fn garbage_instead_of_http_ends_that_connection_only() {
 async fn metrics_are_in_base_units_and_leave_out_what_is_unknown() {
     let api = api().await;
     let (_, starting) = api.get("/metrics").await;
-    assert!(!starting.contains("mtxfleet_cpu_ratio"), "an unknown figure is shown: {starting}");
+    assert!(!starting.contains("mtxfleet_cpu_ratio"), "an unknown metric should be omitted: {starting}");
     api.snapshot.send_replace(Arc::new(full_snapshot()));
     let (status, text) = api.get("/metrics").await;
     assert_eq!(status, 200);

@@ -1,8 +1,8 @@
-//! What workers say of themselves, gathered when somebody looks.
+//! Gathers the status records of workers and balancers on demand, from Redis and from all agents.
 //!
 //! ```text
-//!  worker --> Redis ------------------------------------------+--> /v1/workers, the status page, the verdict
-//!         --> without one any agent, which keeps it a while --+
+//!  worker --> Redis ---------------------------------------------+--> /v1/workers, status page, health summary
+//!         --> without Redis: any agent, which caches the record -+
 //! ```
 
 use std::collections::BTreeMap;
@@ -19,39 +19,42 @@ use tokio::time::Instant;
 use super::recordings::fetch;
 use super::{Auth, Snapshot};
 
-/// How old an answer may be, a failure too: however many pages are open, Redis and the other agents are asked once in this time.
+/// How long a result, including a failure, is cached. This limits the load on Redis and other agents, however many
+/// clients there are.
 const GOOD_FOR: Duration = Duration::from_secs(1);
 
-/// For another agent.
+/// The timeout for requests to other agents.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const ANSWER_BYTES: usize = 4 << 20;
 
-/// Records shown at most, of those that wrote last: 200 cameras with ten workers each, which a browser can still show.
+/// The maximum number of records returned, keeping the most recent. This allows for 200 cameras with ten workers each,
+/// which a browser can still display.
 pub(super) const AT_MOST: usize = 2_000;
 
-/// Records that this agent keeps: those told last, some 500 bytes each.
+/// The maximum number of records that this agent stores, keeping the most recent. Each takes about 500 bytes.
 const KEPT: usize = 5_000;
 
-/// Workers tell theirs every 3 s. One that stopped was closed, or tells another agent.
+/// Workers report every 3 s. A worker that stays quiet for this long has exited or reports to another agent.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// Balancers tell theirs every 2 s, each to one agent.
+/// Each balancer reports to one agent every 2 s.
 const BALANCER_KEPT_FOR: Duration = Duration::from_secs(7);
 const BALANCERS_KEPT: usize = 32;
 
-/// What [`WorkerRecords::read`] found.
+/// The result of [`WorkerRecords::read`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FoundWorkers {
-    /// By worker and stream.
+    /// Sorted by worker and stream.
     pub records: Vec<WorkerRecord>,
-    /// Beside those, those that cannot be read among them.
+    /// The number of records omitted from `records`, including those that could not be parsed.
     pub left_out: usize,
-    /// As [`WorkersView::whole`].
+    /// See [`WorkersView::whole`].
     pub whole: bool,
-    /// When each spoke last, by [`worker_field`], those left out too but for those that cannot be read.
+    /// The time of each worker's last record, keyed by [`worker_field`]. Includes omitted records, except unparsable
+    /// ones.
     pub heard: BTreeMap<String, UnixMillis>,
     pub has_unreadable: bool,
-    /// Somebody is silent who may have heard others, or nobody takes what workers tell.
+    /// Whether workers may be missing because a source did not respond or no agent accepts worker reports.
     pub is_unsure: bool,
     pub balancers: Vec<BalancerRecord>,
 }
@@ -65,16 +68,16 @@ impl FoundWorkers {
 
 type Answer = Result<Arc<FoundWorkers>, String>;
 
-/// Cheap to clone.
+/// Stores and gathers worker records. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct WorkerRecords(Arc<Sources>);
 
 #[derive(Debug)]
 struct Sources {
     redis: Option<RecordsInRedis>,
-    /// What workers told this agent, and when.
+    /// The records that workers sent to this agent, with their arrival times.
     told: Mutex<BTreeMap<String, (Instant, WorkerRecord)>>,
-    /// The same of balancers, the oldest first.
+    /// The records that balancers sent to this agent, oldest first.
     balancers: Mutex<Vec<(Instant, BalancerRecord)>>,
     fleet: watch::Receiver<Arc<Snapshot>>,
     auth: Arc<Auth>,
@@ -83,17 +86,17 @@ struct Sources {
     spoken: Mutex<Spoken>,
 }
 
-/// When workers spoke, by this agent's clock: theirs may be wrong.
+/// Translates record timestamps to this agent's clock, because a worker's clock may be wrong.
 #[derive(Debug, Default)]
 struct Spoken {
-    /// When their records were read last.
+    /// The time at which the records were last read.
     read: UnixMillis,
-    /// By [`worker_field`]: as the record has it, and by this clock.
+    /// Each record's own timestamp and its corrected one, keyed by [`worker_field`].
     times: BTreeMap<String, (UnixMillis, UnixMillis)>,
 }
 
 impl Spoken {
-    /// A record that has changed since the last reading was written after that.
+    /// Corrects the timestamps. A record that has changed since the last read must have been written after that read.
     fn correct(&mut self, now: UnixMillis, records: &mut [WorkerRecord]) {
         let (read, before) = (std::mem::replace(&mut self.read, now), std::mem::take(&mut self.times));
         for record in records {
@@ -119,10 +122,10 @@ impl WorkerRecords {
         Self(Arc::new(Sources { redis, told, balancers, fleet, auth, http, last, spoken }))
     }
 
-    /// Within some seconds; an answer may be a second old.
+    /// Returns the records from all sources. This may take a few seconds, and the result may be up to one second old.
     ///
     /// # Errors
-    /// Why Redis cannot be read, in words, where no agent knows of any worker either.
+    /// Fails if Redis cannot be read and no agent knows of any worker.
     pub async fn read(&self) -> Answer {
         let mut last = Arc::clone(&self.0.last).lock_owned().await;
         if let Some((at, answer)) = &*last
@@ -131,16 +134,16 @@ impl WorkerRecords {
             return answer.clone();
         }
         let sources = Arc::clone(&self.0);
-        // A task of its own: who asked may go away, and all would be asked anew by the next one, at once.
+        // Gather in a separate task, so that the result is cached even if this client disconnects.
         let asking = tokio::spawn(async move {
             let answer = sources.gather().await.map(Arc::new);
             *last = Some((Instant::now(), answer.clone()));
             answer
         });
-        asking.await.unwrap_or_else(|_| Err("the agent is ending".to_owned()))
+        asking.await.unwrap_or_else(|_| Err("the agent is stopping".to_owned()))
     }
 
-    /// What workers told this agent.
+    /// Returns only the records that were sent to this agent.
     pub fn here(&self) -> WorkersView {
         self.0.here()
     }
@@ -154,7 +157,7 @@ impl WorkerRecords {
         told.push((Instant::now(), record));
     }
 
-    /// What a program says of the streams that it reads.
+    /// Stores the records that a worker process sent, one per stream.
     pub fn take(&self, records: Vec<WorkerRecord>) {
         let now = Instant::now();
         let mut told = self.0.told.lock().unwrap_or_else(PoisonError::into_inner);
@@ -181,7 +184,7 @@ impl Sources {
     async fn gather(&self) -> Result<FoundWorkers, String> {
         let here = self.here();
         let now = Arc::clone(&self.fleet.borrow());
-        // What reaches a dead agent alone reaches nobody.
+        // Skip dead agents. Records that were sent only to them are lost.
         let others = now.fleet.members.iter().filter(|member| member.node != now.node.node);
         let others = others.filter(|member| member.liveness != Liveness::Dead);
         let agents: Vec<Option<String>> =
@@ -213,7 +216,7 @@ impl Sources {
             Err(_) => (whole, is_unsure) = (false, true),
         }
         let has_unreadable = left_out > 0;
-        // A worker that lost Redis, or its agent, stands in several places: the newest record counts.
+        // A worker that switched between Redis and agents has several records, so keep the newest.
         records.sort_by(|a, b| by_name(a, b).then(b.updated.cmp(&a.updated)));
         records.dedup_by(|a, b| by_name(a, b).is_eq());
         let spoke = |record: &WorkerRecord| (worker_field(&record.worker, &record.stream), record.updated);
@@ -228,7 +231,8 @@ impl Sources {
         Ok(FoundWorkers { records, left_out, whole, heard, has_unreadable, is_unsure, balancers })
     }
 
-    /// `None` for one that does not answer, or is of a release before and knows of no workers.
+    /// Fetches another agent's records. Returns `None` if the agent does not respond or is too old to have this
+    /// endpoint.
     async fn ask(&self, agent: Option<String>) -> Option<WorkersView> {
         let url = format!("{}/v1/worker-records", agent?);
         serde_json::from_slice(&fetch(self.http.get(url).timeout(ANSWER_WITHIN), ANSWER_BYTES).await.ok()?).ok()
@@ -252,7 +256,7 @@ mod tests {
     use super::*;
     use crate::Keys;
 
-    /// Of an agent that takes reports and knows no other.
+    /// Returns the records of an agent that accepts reports and has no peers.
     pub(super) fn alone(redis: Option<RecordsInRedis>) -> WorkerRecords {
         mtxfleet_sys::tls::install_crypto();
         let node = NodeId::new("d1").expect("id");
@@ -280,7 +284,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(1)).await;
         workers.take(vec![record(0, 2), record(KEPT, 2)]);
         let kept = workers.here().workers;
-        assert_eq!((kept.len(), &kept[0], &kept[1]), (KEPT, &record(0, 2), &record(2, 1)), "the oldest went");
+        assert_eq!((kept.len(), &kept[0], &kept[1]), (KEPT, &record(0, 2), &record(2, 1)), "the oldest record should be evicted");
         tokio::time::advance(KEPT_FOR).await;
         assert_eq!(workers.here().workers, []);
     }

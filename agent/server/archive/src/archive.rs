@@ -1,10 +1,10 @@
-//! Recordings in object storage: every segment that MediaMTX has ended goes there, under a name that says of which stream, when and
-//! which one it is, so that nobody has to remember what lies where.
+//! Stores and finds recording segments in object storage. Each object's name encodes its stream, time range, recording
+//! run and sequence number, so no separate index is needed.
 //!
 //! ```text
-//!  MediaMTX --files--> upload --> STREAM/BEGIN-END-RUN-NUMBER.mp4 --> playing: any agent, by stream and time
-//!        ^                +-----> Event::Archived: how many are not there yet, which the end of a drain waits for
-//!        +----- tidying <-------- what is there is deleted here after a while
+//!  MediaMTX --files--> upload --> STREAM/BEGIN-END-RUN-NUMBER.mp4 --> playback by stream and time, on any agent
+//!        ^                +-----> Event::Archived: files still to upload, which a drain waits for
+//!        +----- cleanup <-------- uploaded files are deleted locally after a while
 //! ```
 
 mod on_disk;
@@ -26,58 +26,58 @@ use mtxfleet_wire::{NodeId, RecordedSpan, StreamName, UnixMillis};
 
 use crate::settings;
 
-/// A segment that began so long before a time may still hold it: MediaMTX's own are an hour ...
+/// How far before a requested time to start listing. MediaMTX's segments are one hour long by default.
 const USUAL: Duration = Duration::from_secs(2 * 3600);
-/// ... and may be a day, which is looked for where none of the others holds it.
+/// How far back to search if the first listing does not cover the requested time. A segment can be a day long.
 const LONGEST: Duration = Duration::from_secs(25 * 3600);
 
-/// Between two segments of one span: what rounding makes.
+/// The largest gap between two segments that still counts as continuous, to allow for rounding.
 const SEAM: Duration = Duration::from_millis(100);
 
-/// Segments listed of one stream at once: those of a [`MONTH`], of half a minute each.
+/// The maximum number of segments in one listing. It covers a [`MONTH`] of 30-second segments.
 const MOST: usize = 100_000;
 
-/// Told of a stream to who does not say since when.
+/// The period that is listed if the client gives no start time.
 const MONTH: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// A month of more segments than are listed at once is asked for again, of a shorter time, so often at most.
+/// How many times the default period is shortened if it has too many segments for one listing.
 const NARROWED: usize = 5;
 
-/// Cheap to clone.
+/// A handle to the archive. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Archive {
     storage: Storage,
-    /// Listed at once.
+    /// The maximum number of segments in one listing.
     most: usize,
 }
 
-/// One in the archive.
+/// A segment in the archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Segment {
     begin: UnixMillis,
     end: UnixMillis,
     run: String,
     number: u64,
-    /// Bytes.
+    /// The size in bytes.
     size: u64,
 }
 
-/// Those of some time, in order.
+/// The segments of a time range, in order.
 #[derive(Debug)]
 struct Segments {
     found: Vec<Segment>,
-    /// There are more, which begin then.
+    /// If the listing was truncated, the start time of the first omitted segment.
     goes_on: Option<UnixMillis>,
 }
 
 impl Segment {
-    /// Names in order are segments in order.
+    /// Returns the object key. Keys sort in chronological order.
     fn key(&self, stream: &StreamName) -> String {
         let Self { begin, end, run, number, .. } = self;
         format!("{stream}/{:013}-{:013}-{run}-{number}.mp4", begin.0, end.0)
     }
 
-    /// `None`: somebody else's object.
+    /// Parses an object's key. Returns `None` for an object that is not a segment.
     fn of(object: &Object) -> Option<Self> {
         let name = object.key.rsplit('/').next()?.strip_suffix(".mp4")?;
         let [begin, end, run, number] = name.split('-').collect::<Vec<_>>().try_into().ok()?;
@@ -88,13 +88,13 @@ impl Segment {
 }
 
 impl Archive {
-    /// Where recordings of a stream are said to lie that are here.
+    /// The name that listings use in place of a node name for archived recordings.
     pub const NAME: &str = "archive";
 
-    /// `role`: who signs for this machine, and its region, where it has a role of its own.
+    /// `role` is the signer and region of this machine's IAM role, if it has one.
     ///
     /// # Errors
-    /// When nobody could sign for it.
+    /// Fails if there are neither configured keys nor a role.
     pub fn new(archive: &settings::Archive, role: Option<(Signer, String)>) -> anyhow::Result<Self> {
         let region = archive.region.clone().or(role.as_ref().map(|(_, region)| region.clone()));
         let keys = match (&archive.keys, role) {
@@ -106,7 +106,7 @@ impl Archive {
         Ok(Self { storage: Storage::new(&archive.url, region, keys, Clock::wall)?, most: MOST })
     }
 
-    /// Those that hold something of this time, the first ones where they are very many.
+    /// Lists the segments that overlap the time range. If there are too many, returns the earliest.
     async fn segments(&self, stream: &StreamName, from: UnixMillis, to: UnixMillis) -> Result<Segments, StorageError> {
         let before = |time: Duration| from.0.saturating_sub(time.as_millis() as u64);
         let mut segments = self.begun_since(before(USUAL), stream, from, to).await?;
@@ -125,11 +125,11 @@ impl Archive {
         to: UnixMillis,
     ) -> Result<Segments, StorageError> {
         let (mut after, mut goes_on) = (format!("{stream}/{earliest:013}"), None);
-        // One that went on after it was uploaded is there twice; the longer one is whole.
+        // A segment that grew after its upload appears twice. The longer copy sorts last and wins.
         let mut found: BTreeMap<(UnixMillis, String, u64), Segment> = BTreeMap::new();
         while goes_on.is_none() {
             let objects = self.storage.list(stream.as_str(), &after).await?;
-            // One that lists the same again would do so for ever.
+            // Stop if the listing makes no progress, or a faulty storage would cause an endless loop.
             let Some(last) = objects.last().filter(|last| last.key > after) else { break };
             after.clone_from(&last.key);
             let segments = objects.iter().filter_map(Segment::of);
@@ -146,11 +146,12 @@ impl Archive {
         Ok(Segments { found: found.into_values().collect(), goes_on })
     }
 
-    /// What it has of a stream, one span for each run without a hole, and when that goes on where it is too much for one list. Without
-    /// `from` it is the last [`MONTH`], or as much of its end as is listed at once.
+    /// Returns the archived time spans of a stream, one for each gapless part of a recording run. If the list is
+    /// truncated, also returns the time at which it continues. Without `from`, lists the last [`MONTH`], or as much of
+    /// its end as fits.
     ///
     /// # Errors
-    /// Why it cannot be asked.
+    /// Fails if the storage cannot be listed.
     pub async fn spans(
         &self,
         stream: &StreamName,
@@ -163,7 +164,8 @@ impl Archive {
         let mut listed = self.segments(stream, since, to).await.map_err(failed)?;
         for _ in 0..NARROWED {
             let (None, Some(next), Some(first)) = (from, listed.goes_on, listed.found.first()) else { break };
-            // As many take about as long at its end; a little less, so that this comes to one.
+            // Assume that segments are equally dense at the end of the period, and take 90 % so that the loop
+            // converges.
             since = before(next.since(first.begin) * 9 / 10);
             listed = self.segments(stream, since, to).await.map_err(failed)?;
         }
@@ -175,7 +177,8 @@ impl Archive {
                 Some(last) if segment.run == last.run && segment.begin.since(last.end) <= SEAM => {
                     last.end = segment.end;
                 }
-                // Two nodes may have had the camera for a moment. Who asks for this begin gets this run, not the end of the other.
+                // Two runs can overlap when a camera moves between nodes. Start this span where the last one ends, so
+                // that a request for its start time plays this run.
                 last => {
                     let begin = last.map_or(segment.begin, |last| segment.begin.max(last.end));
                     spans.push(Segment { begin, ..segment });

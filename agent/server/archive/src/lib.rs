@@ -1,4 +1,5 @@
-//! Recordings in object storage, where they outlive their machine.
+//! Keeps recordings in S3-compatible object storage, so that they outlive the machine that recorded them. Ingestion
+//! nodes upload finished segments, and any agent can play them back.
 
 #[cfg(feature = "aws")]
 mod archive;

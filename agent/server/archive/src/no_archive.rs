@@ -1,4 +1,5 @@
-//! In place of `archive` where this program was built without AWS's crates, which sign requests to storages of any kind.
+//! A stub for the `archive` module in builds without the `aws` feature. The archive needs the AWS crates to sign its
+//! requests.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,11 +17,11 @@ use tokio::sync::{mpsc, watch};
 
 use crate::settings;
 
-/// There is none.
+/// An uninhabited type, because no archive can exist in this build.
 #[derive(Debug, Clone)]
 pub enum Archive {}
 
-/// Nor anybody who signs.
+/// An uninhabited type, because this build cannot sign requests.
 #[derive(Debug, Clone)]
 pub enum Signer {}
 
@@ -28,15 +29,16 @@ impl Archive {
     pub const NAME: &str = "archive";
 
     /// # Errors
-    /// Always.
+    /// Always fails, because this build has no archive support.
     pub fn new(_: &settings::Archive, _: Option<(Signer, String)>) -> anyhow::Result<Self> {
         anyhow::bail!(
-            "[archive]: this mtxfleet was built without it (for a demo?); cargo build --release --locked -p mtxfleet"
+            "[archive] is configured, but this mtxfleet was built without archive support; rebuild it with \
+             cargo build --release --locked -p mtxfleet"
         )
     }
 
     /// # Errors
-    /// None.
+    /// Cannot be called, because the type is uninhabited.
     pub async fn spans(
         &self,
         _: &StreamName,
@@ -47,7 +49,7 @@ impl Archive {
     }
 
     /// # Errors
-    /// None.
+    /// Cannot be called, because the type is uninhabited.
     pub async fn play(
         &self,
         _: &StreamName,

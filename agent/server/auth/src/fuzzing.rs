@@ -1,8 +1,8 @@
-//! What `fuzz/` tries.
+//! The entry point for the `fuzz/` target of this crate.
 
 use crate::jwt;
 
-/// What a viewer shows instead of a password, and the keys of a login server.
+/// Parses a JSON Web Token, followed by a key set on the next line.
 pub fn tokens(bytes: &[u8]) {
     let _ = jwt::read(&String::from_utf8_lossy(bytes));
 }

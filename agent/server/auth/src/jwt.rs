@@ -1,6 +1,8 @@
-//! JSON web tokens (RFC 7519), signed with a key of a published set (RFC 7517, 7518), with MediaMTX's claim in them.
+//! Verifies JSON Web Tokens (RFC 7519) against a published key set (RFC 7517 and 7518), and reads MediaMTX's
+//! permissions claim.
 //!
-//! Unlike MediaMTX, which refuses everybody once an hour while the set cannot be read, this goes on with the keys that it has.
+//! If the key set cannot be refreshed, the cached keys stay in use. MediaMTX instead rejects all clients when its
+//! hourly refresh fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,16 +23,17 @@ use super::rules::Permission;
 use super::settings;
 use super::{ANSWER_WITHIN, Question};
 
-/// The set is read again after this long: so long a key is good that was taken out of it.
+/// How often the key set is refreshed. A key that was removed from the set stays valid for up to this long.
 const READ_AGAIN: Duration = Duration::from_secs(300);
 
-/// After a reading that failed no sooner than this.
+/// The minimum delay before another fetch after a failed one.
 const READ_SOONEST: Duration = Duration::from_secs(10);
 
-/// For a token of an unknown key: so long a new one may be refused. Anybody may make such tokens up.
+/// The minimum interval between fetches that are triggered by an unknown key, because anyone can forge such tokens. A
+/// new key may be rejected for this long.
 const READ_FOR_NEW: Duration = Duration::from_secs(2);
 
-/// Bytes of a set, at most.
+/// The maximum size of a key set.
 const LONGEST_SET: usize = 256 * 1024;
 
 #[derive(Debug)]
@@ -62,7 +65,7 @@ impl Tokens {
             && claims.permissions(&self.settings.claim).iter().any(|permission| permission.allows(question))
     }
 
-    /// Whoever comes while the set is read waits for it, too.
+    /// Returns the keys, refreshing them first if necessary. Concurrent callers wait for the same refresh.
     async fn keys(&self, token: &Token<'_>) -> Arc<[Key]> {
         let mut known = self.known.lock().await;
         let is_known = known.keys.iter().any(|key| key.is_meant_by(token));
@@ -72,12 +75,12 @@ impl Tokens {
             (false, false) => READ_FOR_NEW,
         };
         if known.read.is_none_or(|read| read.elapsed() >= after) {
-            // It has failed until it is done: who asks may leave meanwhile.
+            // Mark the fetch as failed until it completes, because this future is dropped if the client disconnects.
             (known.read, known.failed) = (Some(Instant::now()), true);
-            // Whoever has a token waits for this: briefly, where there are keys to go on with.
+            // All token holders wait for this fetch, so use a shorter timeout if cached keys are available.
             let within = if known.keys.is_empty() { ANSWER_WITHIN } else { ANSWER_WITHIN / 4 };
             let set = tokio::time::timeout(within, self.read()).await;
-            let set = set.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+            let set = set.unwrap_or_else(|_| Err("timed out".to_owned()));
             known.failed = set.is_err();
             match set {
                 Ok(keys) => {
@@ -85,7 +88,7 @@ impl Tokens {
                     self.last_error.note(None);
                 }
                 Err(error) => {
-                    tracing::warn!(error, "access.jwks cannot be read; tokens of keys known so far are good");
+                    tracing::warn!(error, "cannot fetch access.jwks; continuing with the cached keys");
                     if !is_known {
                         self.last_error.note(Some(error));
                     }
@@ -117,7 +120,7 @@ struct Set {
 }
 
 impl Set {
-    /// Keys of other kinds are for others.
+    /// Returns the keys that can verify signatures, and ignores all others.
     fn good(self) -> Vec<Key> {
         self.keys.into_iter().filter_map(Key::of).collect()
     }
@@ -138,11 +141,11 @@ enum Public {
 }
 
 impl Key {
-    /// Of a JSON web key that verifies signatures.
+    /// Parses a JSON Web Key. Returns `None` if it is not a supported signature key.
     fn of(key: Value) -> Option<Self> {
         let text = |name: &str| key.get(name).and_then(Value::as_str);
         let bytes = |name: &str| URL_SAFE_NO_PAD.decode(text(name)?).ok();
-        // Uncompressed: SEC 1, section 2.3.3.
+        // An uncompressed point (SEC 1, section 2.3.3).
         let point = || Some([vec![4], bytes("x")?, bytes("y")?].concat());
         if text("use").is_some_and(|purpose| purpose != "sig") {
             return None;
@@ -161,7 +164,8 @@ impl Key {
         self.id.is_none() || token.header.kid.is_none() || self.id == token.header.kid
     }
 
-    /// The key says which algorithms there are: a token cannot choose a weaker one (RFC 8725, section 3.1).
+    /// Verifies the signature. The key type limits the algorithms, so that a token cannot choose a weaker one (RFC
+    /// 8725, section 3.1).
     fn has_signed(&self, token: &Token<'_>) -> bool {
         let (signed, signature) = (token.signed.as_bytes(), &token.signature);
         let by = |algorithm, key: &[u8]| UnparsedPublicKey::new(algorithm, key).verify(signed, signature).is_ok();
@@ -186,11 +190,11 @@ impl Key {
     }
 }
 
-/// Taken apart, and not yet believed.
+/// A parsed token whose signature has not been verified.
 #[derive(Debug)]
 struct Token<'a> {
     header: Header,
-    /// Header and claims, as they were signed.
+    /// The encoded header and claims, which the signature covers.
     signed: &'a str,
     signature: Vec<u8>,
 }
@@ -203,14 +207,14 @@ struct Header {
 }
 
 impl<'a> Token<'a> {
-    /// `None`: it is something else, such as a password.
+    /// Returns `None` if the text is not a token, for example if it is a password.
     fn parse(text: &'a str) -> Option<Self> {
         let (signed, signature) = text.rsplit_once('.')?;
         let (header, _) = signed.split_once('.')?;
         Some(Self { header: part(header)?, signed, signature: URL_SAFE_NO_PAD.decode(signature).ok()? })
     }
 
-    /// `None` when none of the keys has signed it.
+    /// Returns the claims, or `None` if none of the keys verifies the signature.
     fn claims(&self, keys: &[Key]) -> Option<Claims> {
         keys.iter().find(|key| key.is_meant_by(self) && key.has_signed(self))?;
         part(self.signed.split_once('.')?.1)
@@ -223,7 +227,7 @@ fn part<T: DeserializeOwned>(text: &str) -> Option<T> {
 
 #[derive(Debug, Deserialize)]
 struct Claims {
-    /// Seconds since 1970.
+    /// The expiry time, in seconds since the Unix epoch.
     exp: Option<f64>,
     nbf: Option<f64>,
     iss: Option<String>,
@@ -245,7 +249,7 @@ impl Claims {
             && wanted.audience.as_ref().is_none_or(is_for)
     }
 
-    /// A list, or a text that holds one.
+    /// Returns the permissions in the claim, which is a list or a string that contains a JSON list.
     fn permissions(&self, claim: &str) -> Vec<Permission> {
         let list = match self.rest.get(claim) {
             Some(Value::String(text)) => serde_json::from_str(text),
@@ -256,7 +260,8 @@ impl Claims {
     }
 }
 
-/// Takes a token apart, and the set of keys on the line behind it, and believes the token's claims whoever signed them.
+/// For fuzzing only. Parses a token and a key set on the next line, and evaluates the claims even if the signature is
+/// invalid.
 pub(crate) fn read(text: &str) -> Option<bool> {
     let (token, set) = text.split_once('\n').unwrap_or((text, ""));
     let keys: Vec<Key> = serde_json::from_str::<Set>(set).map_or_else(|_| Vec::new(), Set::good);

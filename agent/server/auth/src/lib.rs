@@ -1,14 +1,15 @@
-//! Who may publish, watch and play recordings, where MediaMTX's own users do not say it: beside a login server or tokens, of
-//! which it has one at a time, and for recordings, which the agents hand out.
+//! Decides who may publish, watch and play recordings. MediaMTX supports only one authentication method at a time, so
+//! it delegates to this crate when an authentication server or JSON Web Tokens are configured. The agent's playback API
+//! uses it too.
 //!
 //! ```text
-//!  MediaMTX --POST, as to a login server of its own--> doorman --1. the fleet's own credential
-//!                                                              2. [[access.user]]
-//!  GET /v1/playback, with a user's login --------------^       3. tokens
-//!                                                              4. access.http, asked the same
+//!  MediaMTX (HTTP authentication) --POST--> Authenticator: 1. the fleet's internal credentials
+//!                                                ^         2. [[access.user]]
+//!  GET /v1/playback (user credentials) ----------+         3. JSON Web Tokens
+//!                                                          4. access.http (request is forwarded)
 //! ```
-//! The agent and `mtxfleet doorman` both listen at `access.doorman`, and Linux gives each question to one that lives: MediaMTX
-//! refuses whoever comes while nobody answers.
+//! MediaMTX rejects every client while no process answers its requests. The agent and `mtxfleet doorman` therefore both
+//! listen on `access.doorman` with `SO_REUSEPORT`, and Linux passes each connection to one of them.
 
 #[doc(hidden)]
 pub mod fuzzing;
@@ -45,19 +46,22 @@ pub use mediamtx_config::Network;
 pub use server::DoormanServer;
 pub use settings::{Access, Tokens};
 
-/// MediaMTX gives the whole answer 10 s by default (`readTimeout`).
+/// The timeout for upstream requests. It is below MediaMTX's default `readTimeout` of 10 s for the whole
+/// authentication.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 
-/// A login server that did not answer is said to be away for so long: whom it kept out tries again sooner.
+/// How long a failure of the authentication server is reported. Rejected clients retry sooner, which refreshes or
+/// clears the report.
 const AWAY_FOR: Duration = Duration::from_secs(300);
 
-/// Passwords tried at the same time: each takes some milliseconds of a core, and 4 MiB.
+/// The maximum number of concurrent password checks for MediaMTX. Each takes a few milliseconds of CPU time and 4 MiB.
 const TRIED_AT_ONCE: usize = 4;
 
-/// The same of those that are shown to the agent itself, for recordings: MediaMTX's questions do not wait behind these.
+/// A separate limit for the agent's playback API, so that its checks cannot delay those of MediaMTX.
 const TRIED_HERE: usize = 2;
 
-/// What MediaMTX asks a login server (its page Authentication); what else stands there is passed on.
+/// The request that MediaMTX sends to an HTTP authentication server (see "Authentication" in its documentation).
+/// Unknown fields are preserved for forwarding.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Question {
     #[serde(default)]
@@ -81,12 +85,12 @@ impl Question {
     }
 }
 
-/// Answers.
+/// Decides authentication requests according to the `[access]` section.
 #[derive(Debug)]
 pub struct Doorman {
     rules: RwLock<Arc<Rules>>,
     client: reqwest::Client,
-    /// For keys of tokens, which may lie behind a proxy.
+    /// The client for fetching the JSON Web Key Set. Unlike `client`, it honours proxy settings.
     jwks: reqwest::Client,
     verifier: Verifier,
     recordings_verifier: Verifier,
@@ -95,7 +99,7 @@ pub struct Doorman {
     began: Instant,
 }
 
-/// What the configuration says now.
+/// The access rules from the current configuration.
 #[derive(Debug, Default)]
 struct Rules {
     fleet: Vec<Credentials>,
@@ -109,18 +113,20 @@ struct Rules {
 struct Counts {
     allowed: AtomicU64,
     refused: AtomicU64,
-    /// Refused, since the login server did not answer.
+    /// Requests that were rejected because the authentication server did not respond.
     unanswered: AtomicU64,
 }
 
 impl Doorman {
-    /// `access`: `None` without `[access]`. `fleet` is good for what members do.
+    /// `access` is `None` if there is no `[access]` section. `fleet` lists the accepted internal credentials of the
+    /// fleet's nodes.
     ///
     /// # Errors
-    /// When there can be no HTTP client.
+    /// Fails if an HTTP client cannot be created.
     pub fn new(access: Option<&Access>, fleet: Vec<Credentials>) -> reqwest::Result<Self> {
         let builder = || reqwest::Client::builder().timeout(ANSWER_WITHIN);
-        // Who is sent on to a page for logging in is not let in, although that page answers 200. No proxy is told passwords.
+        // Do not follow redirects, because a sign-in page returns 200 and would count as success. Bypass proxies, which
+        // must not see passwords.
         let client = builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
         let doorman = Self {
             rules: RwLock::default(),
@@ -136,11 +142,11 @@ impl Doorman {
         Ok(doorman)
     }
 
-    /// Answers by these from now on; without `[access]` everybody is a user.
+/// Answers by these from now on; without `[access]` everybody is a user.
     pub fn follow(&self, access: Option<&Access>, fleet: Vec<Credentials>) {
         let (guards, open, before) = (access.is_some(), Access::of_everybody(), self.rules());
         let access = access.unwrap_or(&open);
-        // Keys that were fetched stay good while their server is away.
+        // Keep the cached keys, so that tokens stay valid while the key server is down.
         let tokens = access.tokens.clone().map(|tokens| match &before.tokens {
             Some(same) if same.0 == tokens => same.clone(),
             _ => (tokens.clone(), Arc::new(jwt::Tokens::new(tokens, self.jwks.clone()))),
@@ -157,7 +163,8 @@ impl Doorman {
         Arc::clone(&self.rules.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Whether this login, whatever its password, may do this once nobody gets in without one. Whom a login server knows nobody can say.
+    /// Returns true if this user would still be allowed once authentication is required, ignoring the password. With an
+    /// authentication server or tokens this cannot be checked, so any named user counts.
     pub fn knows(&self, question: &Question) -> bool {
         let rules = self.rules();
         let has_credentials = !question.user.is_empty() || !question.token.is_empty();
@@ -173,23 +180,24 @@ impl Doorman {
         self.rules().users.iter().any(User::is_anybody)
     }
 
-    /// There is `[access]`. Who may watch without it may not play recordings.
+    /// Returns true if an `[access]` section exists. Without one, anyone may watch, but that does not include
+    /// recordings.
     pub fn guards(&self) -> bool {
         self.rules().guards
     }
 
-    /// What MediaMTX asks.
+    /// Decides a request from MediaMTX.
     pub async fn allows(&self, question: &Question) -> bool {
         self.answer(question, false).await
     }
 
-    /// What the agent asks, of who wants recordings from it. How long that takes does not tell which names there are.
+    /// Decides a request for the agent's playback API. The response time does not reveal whether the user exists.
     pub async fn allows_here(&self, question: &Question) -> bool {
         self.answer(question, true).await
     }
 
     async fn answer(&self, question: &Question, is_here: bool) -> bool {
-        // MediaMTX's API and figures are the agent's alone, whatever a login server says of those it never heard of.
+        // Only the agent may use MediaMTX's API and metrics, even if the authentication server would allow others.
         if !matches!(question.action.as_str(), "publish" | "read" | "playback") {
             return self.is_member(question);
         }
@@ -202,7 +210,7 @@ impl Doorman {
         if !is_here {
             let Question { ip: address, action, path: stream, user, .. } = question;
             let wrong =
-                (!allows).then(|| if self.has_user(question) { "with a wrong password" } else { "who may not" });
+                (!allows).then(|| if self.has_user(question) { "with a wrong password" } else { "without permission" });
             let attempt = Attempt { address, publishes: action == "publish", stream, user };
             self.refusals().note(Mono(self.began.elapsed()), attempt, wrong);
         }
@@ -213,7 +221,8 @@ impl Doorman {
         self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Members read each other's streams; API, metrics and playback are for the agent of the same machine.
+    /// Checks the fleet's internal credentials. Any node may read streams, but only the local agent may use the API,
+    /// metrics and playback.
     fn is_member(&self, question: &Question) -> bool {
         let is_here = || question.address().is_some_and(|address| address.to_canonical().is_loopback());
         let may = match question.action.as_str() {
@@ -231,31 +240,30 @@ impl Doorman {
         let Rules { users, .. } = &*self.rules();
         let verifier = if is_here { &self.recordings_verifier } else { &self.verifier };
         let permitted = users.iter().filter(|user| user.may(question));
-        // An entry without a password admits the client immediately.
-        let Some(hashes) = permitted.map(|user| user.password.clone()).collect::<Option<Vec<_>>>() else { return true };
+// An entry without a password admits the client immediately.
+
+            let Some(hashes) = permitted.map(|user|user.password.clone()).collect::<Option<Vec<_>>>() else { return true };
         if hashes.is_empty() && is_here && !question.password.is_empty() {
-            // Hash anyway, so that the response time does not reveal which user names exist.
+// Hash anyway, so that the response time does not reveal which user names exist.
             let any = users.iter().find_map(|user| user.password.clone());
             verifier.matching(Vec::from_iter(any), &question.password).await;
         }
         !verifier.matching(hashes, &question.password).await.is_empty()
     }
-
-    /// Exchanges a password for a [`ticket`]. A wrong password gets a ticket that MediaMTX refuses. Returns `None` if only the
+/// Exchanges a password for a [`ticket`]. A wrong password gets a ticket that MediaMTX refuses. Returns `None` if only the
     /// client's own credentials give the correct result at MediaMTX.
     pub async fn ticket(
         &self,
         key: &ClusterKey,
         BasicCredentials { user, password }: &BasicCredentials,
-    ) -> Option<BasicCredentials> {
-        let rules = self.rules();
-        let entries = rules.users.iter().filter(|entry| entry.name == *user);
+    ) -> Option<BasicCredentials> {        let rules = self.rules();
+        let entries = rules. users.iter().filter(|entry| entry.name == *user);
         let hashes: Vec<String> = entries.filter_map(|entry| entry.password.clone()).collect();
         let refused = ticket::for_wrong_password(user, hashes.first()?);
         match &self.verifier.matching(hashes, password).await[..] {
             [] => Some(refused),
             [hash] => Some(ticket::issue(key, user, hash)),
-            // The same password is stored with several salts, and no single ticket has the permissions of all those entries.
+// The same password is stored with several salts, and no single ticket has the permissions of all those entries.
             _ => None,
         }
     }
@@ -272,7 +280,7 @@ impl Doorman {
         let Ok(body) = serde_json::to_vec(question) else { return false };
         let answer = self.client.post(http).header(CONTENT_TYPE, "application/json").body(body).send().await;
         let answer = answer.and_then(|answer| match answer.status() {
-            // Of a proxy that does not reach it.
+            // These statuses come from a proxy that cannot reach the authentication server.
             StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {
                 answer.error_for_status()
             }
@@ -285,16 +293,17 @@ impl Doorman {
             }
             Err(error) => {
                 self.counts.unanswered.fetch_add(1, Ordering::Relaxed);
-                // Without its address, which may hold a secret.
+                // Omit the URL from the error, because it may contain a secret.
                 let error = mtxfleet_wire::with_causes(&error.without_url());
-                tracing::warn!(error, "access.http does not answer: whoever it knows is refused");
+                tracing::warn!(error, "the authentication server (access.http) is not responding, so its users are rejected");
                 last_error.note(Some(error));
                 false
             }
         }
     }
 
-    /// What keeps out those who may come in.
+    /// Returns a finder that reports an unreachable authentication or key server, and clients that are rejected
+    /// repeatedly.
     pub fn finder(self: &Arc<Self>, node: NodeId) -> Finder {
         let doorman = Arc::clone(self);
         Box::new(move || {
@@ -311,7 +320,7 @@ impl Doorman {
         })
     }
 
-    /// How many were let in.
+    /// Returns a collector for the counts of allowed and rejected requests.
     pub fn collector(self: &Arc<Self>) -> Collector {
         let doorman = Arc::clone(self);
         Box::new(move || {
@@ -329,10 +338,10 @@ impl Doorman {
 figures! {
     FIGURES;
     counter ANSWERS = "mtxfleet_access_answers_total",
-        "Logins that this agent was asked about by `[access]`. RTSP clients ask once without any, and are \
-         refused; so is, every 30 s while a node drains, a balancer that opens streams for viewers of HLS. \
-         Labels: `answer`: `allowed`, `refused`.";
-    counter UNANSWERED = "mtxfleet_access_unanswered_total", "Refused since `access.http` did not answer.";
+        "Authentication requests that this agent decided. Some rejections are normal: RTSP clients first \
+         try without credentials, and so does a balancer that opens streams for HLS viewers every 30 s \
+         during a drain. Labels: `answer`: `allowed`, `refused`.";
+    counter UNANSWERED = "mtxfleet_access_unanswered_total", "Requests rejected because the authentication server (`access.http`) did not respond.";
 }
 
 #[cfg(test)]

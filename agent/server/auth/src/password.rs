@@ -1,5 +1,5 @@
-//! Passwords of `[access]`, hashed as MediaMTX reads them (its page Authentication): `argon2:$argon2id$...`, or `sha256:` and
-//! base64.
+//! Hashes and verifies the passwords in `[access]`. The formats are those of MediaMTX: `argon2:$argon2id$...`, or
+//! `sha256:` followed by base64.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -9,23 +9,26 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sha2::{Digest as _, Sha256};
 
-/// 4 MiB and three passes, as in MediaMTX's own example: it reckons the hash anew for each request of each reader, so that a
-/// thousand who come back at once must not take its memory.
+/// The Argon2 cost is 4 MiB and three passes, as in MediaMTX's own example. MediaMTX computes the hash for every
+/// request, so a thousand readers that reconnect together must not exhaust its memory.
 const MEMORY_KIB: u32 = 4096;
 const PASSES: u32 = 3;
 
+/// Validates the format of a password hash.
+///
 /// # Errors
-/// What is wrong with the text, without showing it.
+/// Fails if the text is not a supported hash. The message does not include the text.
 pub fn check(text: &str) -> Result<String, String> {
     let fits = match text.split_once(':') {
         Some(("argon2", hash)) => PasswordHash::new(hash).is_ok_and(|hash| hash.hash.is_some()),
         Some(("sha256", hash)) => STANDARD.decode(hash).is_ok_and(|bytes| bytes.len() == 32),
         _ => false,
     };
-    if fits { Ok(text.to_owned()) } else { Err("must be the hash that mtxfleet hash-password prints".to_owned()) }
+    if fits { Ok(text.to_owned()) } else { Err("must be a password hash; generate one with mtxfleet hash-password".to_owned()) }
 }
 
-/// Whether `password` is the one that was hashed. Takes some milliseconds: not for a thread that others wait for.
+/// Returns true if `password` matches the hash. This takes a few milliseconds, so do not call it on an async runtime
+/// thread.
 pub fn is(hashed: &str, password: &str) -> bool {
     match hashed.split_once(':') {
         Some(("argon2", hash)) => {
@@ -36,9 +39,10 @@ pub fn is(hashed: &str, password: &str) -> bool {
     }
 }
 
-/// `None`: a hash that cannot be reckoned.
+/// Returns `None` if the hash has invalid parameters.
 fn is_argon2(hash: &PasswordHash, password: &str) -> Option<bool> {
-    /// Of as many as were tried at a time. Taken anew for each, blocks of this size and alignment leave holes that nobody can use.
+    /// A pool with one buffer per concurrent check. Allocating blocks of this size and alignment for each check
+    /// fragments the heap.
     static MEMORY: Mutex<Vec<Vec<Block>>> = Mutex::new(Vec::new());
     let free = || MEMORY.lock().unwrap_or_else(PoisonError::into_inner);
     let algorithm = Algorithm::try_from(hash.algorithm.as_str()).ok()?;
@@ -53,17 +57,17 @@ fn is_argon2(hash: &PasswordHash, password: &str) -> Option<bool> {
     reckoned.ok().map(|()| same(&given, right.as_bytes()))
 }
 
-/// With a salt of its own each time.
+/// Hashes a password with Argon2id and a random salt.
 ///
 /// # Errors
-/// When the machine gives no randomness.
+/// Fails if the operating system cannot provide random bytes.
 pub fn hash(password: &str) -> Result<String, argon2::password_hash::Error> {
     let params = Params::new(MEMORY_KIB, PASSES, 1, None)?;
     let hash = Argon2::new(Algorithm::Argon2id, Version::V0x13, params).hash_password(password.as_bytes())?;
     Ok(format!("argon2:{hash}"))
 }
 
-/// Takes as long for what is nearly right as for anything else.
+/// Compares two byte strings in constant time.
 pub fn same(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |differing, (a, b)| differing | (a ^ b)) == 0
 }

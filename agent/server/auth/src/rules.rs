@@ -1,4 +1,4 @@
-//! Permissions, as MediaMTX reads them (`internal/auth/manager.go`, v1.20.1).
+//! Matches users and permissions the same way as MediaMTX does (`internal/auth/manager.go`, v1.20.1).
 
 use std::net::IpAddr;
 
@@ -7,11 +7,11 @@ use serde::Deserialize;
 
 use super::Question;
 
-/// May do this, on these paths.
+/// Permission to perform one action on some paths.
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Permission {
     action: String,
-    /// One path, or a regular expression after `~`; none, or an empty one: every path.
+    /// A path, or a regular expression prefixed with `~`. A missing or empty value matches every path.
     #[serde(default)]
     path: Option<String>,
 }
@@ -32,11 +32,11 @@ pub(super) fn path_matches(path: &str, stream: &str) -> bool {
     }
 }
 
-/// One of `[[access.user]]`.
+/// One `[[access.user]]` entry.
 #[derive(Debug)]
 pub(super) struct User {
-    pub(super) name: String,
-    /// Its hash; `None`: whoever comes from `networks`.
+    pub(super)    name: String,
+/// The password hash. `None` matches any client from `networks`.
     pub(super) password: Option<String>,
     networks: Vec<Network>,
     permissions: Vec<Permission>,
@@ -51,19 +51,19 @@ impl From<&mediamtx_config::User> for User {
         Self {
             name: user.user.clone(),
             password: Some(user.password.clone()).filter(|password| !password.is_empty()),
-            networks: user.ips.iter().map(|network| network.parse().expect("as the configuration wrote it")).collect(),
+            networks: user.ips.iter().map(|network| network.parse().expect("the configuration validated this network")).collect(),
             permissions: user.permissions.iter().map(permission).collect(),
         }
     }
 }
 
 impl User {
-    /// Neither a password nor a network is asked for.
+    /// Returns true if this entry requires neither a password nor a source network.
     pub(super) const fn is_anybody(&self) -> bool {
         self.password.is_none() && self.networks.is_empty()
     }
 
-    /// Whether it is allowed to whoever knows the password.
+    /// Returns true if the request's user name, address and action match. The password is not checked.
     pub(super) fn may(&self, question: &Question) -> bool {
         let is_near = |address: IpAddr| self.networks.iter().any(|network| network.contains(address));
         (self.password.is_none() || self.name == question.user)

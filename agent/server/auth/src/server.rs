@@ -1,4 +1,4 @@
-//! Where MediaMTX asks.
+//! The HTTP server that receives MediaMTX's authentication requests and passes them to the [`Authenticator`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,25 +13,26 @@ use tokio::sync::oneshot;
 
 use super::{ANSWER_WITHIN, Doorman, Question};
 
-/// Questions that may wait for `accept`.
+/// The listen backlog.
 const WAITING: u32 = 1024;
 
-/// Listens until it is dropped, or told to leave.
+/// Serves authentication requests until it is dropped or shut down.
 #[derive(Debug)]
 pub struct DoormanServer {
     address: SocketAddr,
-    /// Somebody else was there first.
+    /// True if another process was already listening on the address.
     pub has_company: bool,
-    /// Dropped to leave.
+    /// Dropping this sender starts a graceful shutdown.
     leave: oneshot::Sender<()>,
     task: tokio::task::JoinHandle<()>,
 }
 
 impl DoormanServer {
-    /// Several processes of one user may listen at the same address; each question goes to one of them.
+    /// Starts listening. Several processes of the same user can share the address, and each connection goes to one of
+    /// them.
     ///
     /// # Errors
-    /// When the address cannot be bound, as where a process of another user has it.
+    /// Fails if the address cannot be bound, for example because another user's process has it.
     pub async fn start(listen: SocketAddr, doorman: Arc<Doorman>) -> io::Result<Self> {
         let has_company = listen.port() != 0 && TcpStream::connect(listen).await.is_ok();
         let socket = if listen.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
@@ -43,7 +44,7 @@ impl DoormanServer {
         let router = Router::new().fallback(post(answer)).with_state(doorman);
         let (leave, left) = oneshot::channel::<()>();
         let left = async {
-            // An error is a word, too: nobody has the server any more.
+            // An error means that the sender was dropped, which also signals shutdown.
             let _ = left.await;
         };
         let serving = axum::serve(listener, router).with_graceful_shutdown(left);
@@ -53,7 +54,7 @@ impl DoormanServer {
         Ok(Self { address, has_company, leave, task })
     }
 
-    /// Takes no more questions, and answers those that have come.
+    /// Stops accepting requests and finishes those in progress.
     pub async fn leave(self) {
         let Self { leave, mut task, .. } = self;
         drop(leave);
@@ -67,7 +68,7 @@ impl DoormanServer {
     }
 }
 
-/// MediaMTX asks a reader who sent no login for one, whatever stands in the answer.
+/// Returns only a status. MediaMTX challenges a client that sent no credentials regardless of the response body.
 async fn answer(State(doorman): State<Arc<Doorman>>, Json(question): Json<Question>) -> StatusCode {
     if doorman.allows(&question).await { StatusCode::OK } else { StatusCode::UNAUTHORIZED }
 }

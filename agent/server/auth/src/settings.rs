@@ -1,7 +1,9 @@
-//! `[access]`: who may publish, watch and play recordings. Without it, whoever reaches the ports may.
+//! Reads the `[access]` section, which says who may publish, watch and play recordings. Without it, anyone who can
+//! reach the ports may publish and watch.
 //!
-//! Users become those of MediaMTX's own file, which then needs nobody to let them in. A login server or tokens are known to the
-//! agent only (`Doorman`), since MediaMTX has one method at a time.
+//! Users alone are written to MediaMTX's configuration, so MediaMTX authenticates them without the agent. With an
+//! authentication server or tokens, MediaMTX asks the agent's `Authenticator` instead, because it supports only one
+//! method at a time.
 
 use std::net::SocketAddr;
 
@@ -17,24 +19,25 @@ use url::Url;
 
 use super::password;
 
-/// `[access]`.
+/// The `[access]` section.
 #[derive(Debug, Clone)]
 pub struct Access {
-    /// `[[access.user]]`, as MediaMTX has them.
+    /// The `[[access.user]]` entries, in MediaMTX's format.
     pub users: Vec<User>,
     pub http: Option<Url>,
     pub tokens: Option<Tokens>,
     pub doorman: SocketAddr,
     pub balancers: Vec<Network>,
-    /// Sites whose pages may play, beside the fleet's own (in a strict fleet none, else all).
+    /// Additional web origins whose pages may play streams. If unset, a strict fleet allows none and any other fleet
+    /// allows all.
     pub origins: Option<Vec<String>>,
-    /// When the next password ends.
+    /// The time at which the next password expires.
     pub next_end: Option<UnixMillis>,
     /// The node has not received the fleet settings yet, and admits no client until it has.
     pub is_provisional: bool,
 }
 
-/// JSON web tokens with MediaMTX's claim in them.
+/// The settings for verifying JSON Web Tokens that carry MediaMTX's permissions claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tokens {
     pub jwks: Url,
@@ -44,37 +47,37 @@ pub struct Tokens {
 }
 
 impl Access {
-    /// What holds without `[access]`: anybody may publish and watch.
+    /// Returns the rules that apply without an `[access]` section: anyone may publish and watch.
     pub fn of_everybody() -> Self {
         let users = vec![User::anyone([Action::Publish, Action::Read])];
-        // MediaMTX need not ask for these.
+        // This address is unused, because MediaMTX applies these rules itself.
         let doorman = ([127, 0, 0, 1], 0).into();
         let (balancers, is_provisional) = (Vec::new(), false);
         Self { users, http: None, tokens: None, doorman, balancers, origins: None, next_end: None, is_provisional }
     }
 
-    /// Nobody gets in.
+    /// Returns rules that reject every client.
     pub fn of_nobody() -> Self {
         Self { users: Vec::new(), is_provisional: true, ..Self::of_everybody() }
     }
 
-    /// Somebody beside the users' list has a say, so that MediaMTX must ask.
+    /// Returns true if an authentication server or tokens are configured, so that MediaMTX must ask the agent.
     pub const fn needs_doorman(&self) -> bool {
         self.http.is_some() || self.tokens.is_some()
     }
 
-    /// Some user stands without name and networks, and may do this.
+    /// Returns true if a user without a name and without networks may perform the action.
     pub fn lets_anybody(&self, action: Action) -> bool {
         let may = |user: &User| user.permissions.iter().any(|permission| permission.action == action);
         self.users.iter().any(|user| user.user == "any" && user.ips.is_empty() && may(user))
     }
 
-    /// Where users may come from, but for the load balancers.
+    /// Returns the source networks of all users, excluding the load balancers' addresses.
     pub fn networks(&self) -> impl Iterator<Item = Network> {
         self.users.iter().flat_map(|user| &user.ips).filter_map(|network| network.parse().ok())
     }
 
-    /// As MediaMTX of a node of this role is told. Nobody publishes to distribution nodes.
+    /// Returns MediaMTX's authentication settings for a node of this role. Distribution nodes allow no publishing.
     pub fn auth(&self, role: Role) -> Auth {
         if self.needs_doorman() {
             return Auth::Agent { address: self.doorman };
@@ -87,22 +90,24 @@ impl Access {
         Auth::Internal { users }
     }
 
-    /// What it leaves to anybody on a node of this role.
+    /// Returns what unauthenticated clients may do on a node of this role.
     pub fn open(&self, role: Role) -> Open {
         let publish = role == Role::Ingestion && self.lets_anybody(Action::Publish);
         Open { publish, watch: self.lets_anybody(Action::Read) }
     }
 }
 
-/// `None`: there is no such section.
+/// Reads `[access]`. Returns `None` if the section is absent.
 pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
     section.about(
-        "Who may publish, watch and play recordings; without this section, [whoever reaches the \
-         ports](../security.md). It stands as a whole in the fleet's settings or in a node's own file.",
+        "Authentication: who may publish, watch and play recordings. Without this section, [anyone who can \
+         reach the ports](../security.md) may publish and watch. Set the whole section either in the fleet \
+         settings or in a node's own file.",
     );
     let http_url = |text: &str| match http_url(text)? {
         url if is_strict && url.scheme() == "http" && !is_here(&url) => {
-            Err("is on another machine, and who listens in could read logins or change the answer; write https://"
+            Err("must use https:// for another machine, because an attacker on the network could read \
+             credentials or forge the response"
                 .to_owned())
         }
         url => Ok(url),
@@ -110,48 +115,50 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
     let origins = section
         .key(
             "origins",
-            "Sites whose pages may play by HLS and WebRTC, beside the fleet's own; `*` for all. Without the key \
-             all may, unless the fleet is `strict`.",
+            "Web origins, in addition to the fleet's own, whose pages may play HLS and WebRTC. Use `*` for \
+             all. By default all origins are allowed, or none if the fleet is `strict`.",
         )
         .list(&["https://app.example"], origin);
     let balancers = section
         .key(
             "balancers",
-            "Load balancers that tell [where their clients come from](../guide/balancers.md#client-addresses). \
-             Required, if only as `[]`, where a user has `networks`.",
+            "Addresses of load balancers that [forward their clients' \
+             addresses](../guide/balancers.md#client-addresses). Required if any user has `networks`. Use \
+             `[]` if there are none.",
         )
         .list(&["10.0.0.3"], |text| text.parse::<Network>());
     let http = section
         .key(
             "http",
-            "A [login server](../security.md#your-own-login-server), asked as MediaMTX would ask it about whoever \
-             is no user here.",
+            "URL of an [authentication server](../security.md#your-own-login-server) that implements \
+             MediaMTX's HTTP authentication. It decides on clients that match no user in this section.",
         )
         .optional("https://login.example/mediamtx", http_url);
     let jwks = section
         .key(
             "jwks",
-            "The keys that JSON web tokens are signed with (RS, PS, ES256, ES384, EdDSA). One that is taken away \
-             is good for 5 minutes more; a new one within 2 s.",
+            "URL of the key set for verifying JSON Web Tokens (RS, PS, ES256, ES384, EdDSA). A removed key \
+             stays valid for up to 5 minutes. A new key is accepted within 2 s.",
         )
         .optional("https://id.example/jwks", http_url);
-    let issuer = section.key("jwt_issuer", "The `iss` that tokens must have.").optional("https://id.example", text);
-    let audience = section.key("jwt_audience", "The `aud` that tokens must have.").optional("mediamtx", text);
+    let issuer = section.key("jwt_issuer", "Required `iss` claim of tokens.").optional("https://id.example", text);
+    let audience = section.key("jwt_audience", "Required `aud` claim of tokens.").optional("mediamtx", text);
     let claim = section
-        .key("jwt_claim", "Where their permissions stand, as MediaMTX reads them.")
+        .key("jwt_claim", "Name of the claim that lists a token's permissions, in MediaMTX's format.")
         .text("mediamtx_permissions", text);
-    let doorman = section.key("doorman", "Where MediaMTX asks the agent, with `http` or `jwks`. On loopback.").text(
+    let doorman = section.key("doorman", "Loopback address on which the agent receives MediaMTX's authentication requests. Used only with `http` \
+     or `jwks`.").text(
         "127.0.0.1:8710",
         |text| match socket(text)? {
             address if address.ip().is_loopback() => Ok(address),
-            _ => Err(format!("{text:?} is not on loopback, and passwords go there; choose 127.0.0.1 or [::1]")),
+            _ => Err(format!("{text:?} is not on loopback, but passwords are sent to it; use 127.0.0.1 or [::1]")),
         },
     );
     let open = section
         .key(
             "open",
-            "`true`: everybody may publish and watch, so that users can get their logins before the fleet is \
-             closed. `false`: only users may, also while there is none.",
+            "If `true`, anyone may publish and watch, so that you can hand out credentials before requiring \
+             them. If `false`, authentication is required even if there are no users.",
         )
         .optional_flag();
     let tables = section.tables("user");
@@ -161,7 +168,8 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
         return None;
     }
     if tables.is_empty() && !["http", "jwks", "open"].iter().any(|key| section.has(key)) {
-        section.refuse("user", "nobody could publish or watch; write tables [[access.user]], or http, or jwks, or open = false if that is meant");
+        section.refuse("user", "no client could publish or watch; add [[access.user]] tables, http or jwks, or set open = false if \
+         this is intended");
     }
     let now = Clock::wall();
     let next_end = users.iter().filter_map(|(_, until)| *until).filter(|until| *until > now).min();
@@ -172,7 +180,7 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
     }
     for key in ["jwt_issuer", "jwt_audience", "jwt_claim"] {
         if !section.has("jwks") && section.has(key) {
-            section.refuse(key, "does nothing without jwks; write that, or take it away");
+            section.refuse(key, "has no effect without jwks; set jwks or remove this key");
         }
     }
     let origins = section.has("origins").then_some(origins);
@@ -185,7 +193,7 @@ fn is_here(url: &Url) -> bool {
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// As browsers send it. MediaMTX takes a `*` in its host, too.
+/// Parses an origin as browsers send it. MediaMTX also accepts a `*` wildcard in the host.
 fn origin(text: &str) -> Result<String, String> {
     let site = ["https://", "http://"]
         .iter()
@@ -194,60 +202,61 @@ fn origin(text: &str) -> Result<String, String> {
     if text == "*" || site.is_some_and(|site| !site.is_empty() && !site.contains(['/', '?', '#', ' '])) {
         return Ok(text.trim_end_matches('/').to_owned());
     }
-    Err(format!("{text:?} is no site; write https://app.example without a path, or * for all"))
+    Err(format!("{text:?} is not an origin; use a form such as https://app.example without a path, or * for all"))
 }
 
 fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(User, Option<UnixMillis>)> {
-    section.about("All that apply count. In a stream's name `*` stands for any characters, slashes too.");
+    section.about("A user and its permissions. A client gets the permissions of every matching entry. In stream names, \
+     `*` matches any characters, including slashes.");
     let name = section
-        .key("name", "With `password`. Without both: whoever comes from `networks`.")
+        .key("name", "User name. Requires `password`. An entry without both matches any client from `networks`.")
         .optional("gate-camera", name);
     let password = section
         .key(
             "password",
-            "What `mtxfleet hash-password` prints, or a `sha256:` or `argon2:` hash as in MediaMTX's file.",
+            "Password hash from `mtxfleet hash-password`, or a `sha256:` or `argon2:` hash in MediaMTX's format.",
         )
         .optional("argon2:$argon2id$...", password::check);
-    let until = section.key("until", "It gets in no more from then on.").optional("2027-01-31T12:00:00Z", |text| {
-        rfc3339::parse(text).ok_or_else(|| format!("{text:?} is no time; write for example \"2027-01-31T12:00:00Z\""))
+    let until = section.key("until", "Expiry time. After it, this entry no longer allows new connections.").optional("2027-01-31T12:00:00Z", |text| {
+        rfc3339::parse(text).ok_or_else(|| format!("{text:?} is not an RFC 3339 time; use for example \"2027-01-31T12:00:00Z\""))
     });
     if until.is_some_and(|until| until <= Clock::wall()) {
-        // The same text says something else from then on.
+        // Record the expiry, so that a reload detects a change although the text is the same.
         section.note("until", "over");
     }
     let networks = section
         .key(
             "networks",
-            "Where it may come from; with none, anywhere. The client's own address counts, never that of one of \
-             `balancers`.",
+            "Networks from which this user may connect. An empty list allows all. The client's own address \
+             is checked, never that of a load balancer in `balancers`.",
         )
         .list(&["10.1.0.0/16"], |text| text.parse::<Network>());
-    let publish = section.key("publish", "Streams that it may publish.").list(&["gate/*"], streams);
+    let publish = section.key("publish", "Streams that this user may publish.").list(&["gate/*"], streams);
     let watch =
-        section.key("watch", "Streams that it may read. Workers and relays need that, too.").list(&["*"], streams);
+        section.key("watch", "Streams that this user may read. Workers and relays need this permission too.").list(&["*"], streams);
     let recordings = section
-        .key("recordings", "Streams that it may play back, at `/v1/playback` of any agent.")
+        .key("recordings", "Streams whose recordings this user may play from `/v1/playback` on any agent.")
         .list(&["*"], streams);
     if !section.are_good(&["name", "password", "networks"]) {
         return None;
     }
     let (here, other) = if name.is_some() { ("name", "password") } else { ("password", "name") };
     if name.is_some() != password.is_some() {
-        section.refuse(here, format!("stands without {other}; write both, or none for whoever comes from `networks`"));
+        section.refuse(here, format!("is set without {other}; set both, or neither to allow any client from `networks`"));
         return None;
     }
     if !networks.is_empty() && !is_told {
-        // Everybody behind a balancer comes from its address, in the network or not.
+        // Clients behind a balancer appear to come from its address, whatever their real network is.
         section.refuse(
             "networks",
-            "a load balancer hides where clients come from; write in access.balancers the addresses of those that tell it, or \
-             [] where clients connect without any",
+            "a load balancer hides client addresses; list the balancers that forward them in \
+             access.balancers, or set it to [] if clients connect directly",
         );
         return None;
     }
     let ips = without(&networks, balancers);
     if ips.is_empty() && !networks.is_empty() {
-        section.refuse("networks", "holds nothing but load balancers, from whose own addresses no client comes");
+        section.refuse("networks", "contains only load balancer addresses, so it can never match a client");
         return None;
     }
     let allowed = [(Action::Publish, publish), (Action::Read, watch), (Action::Playback, recordings)];
@@ -256,7 +265,7 @@ fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(
         .flat_map(|(action, paths)| paths.into_iter().map(move |path| Permission { action, path }))
         .collect();
     if permissions.is_empty() && section.are_good(&["publish", "watch", "recordings"]) {
-        section.refuse("watch", "is missing, as publish and recordings are: this user may do nothing; write [\"*\"]");
+        section.refuse("watch", "this user has no permissions; set watch, publish or recordings, for example to [\"*\"]");
         return None;
     }
     let user = User {
@@ -268,18 +277,19 @@ fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(
     Some((user, until))
 }
 
-/// A balancer that tells nothing leaves its own address, which must let nobody in.
+/// Removes the balancers' addresses from `networks`. A balancer that does not forward client addresses must not let
+/// every client in under its own address.
 fn without(networks: &[Network], balancers: &[Network]) -> Vec<Network> {
     balancers.iter().fold(networks.to_vec(), |networks, balancer| {
         networks.iter().flat_map(|network| network.without(balancer)).collect()
     })
 }
 
-/// Streams as MediaMTX writes them: `*` stands for any characters.
+/// Converts a stream pattern, in which `*` matches any characters, to MediaMTX's path syntax.
 fn streams(pattern: &str) -> Result<String, String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "_-./*".contains(c);
     if pattern.is_empty() || !pattern.chars().all(fits) {
-        return Err(format!("{pattern:?} names no stream; write \"site/cam1\", \"site/*\", or \"*\" for all"));
+        return Err(format!("{pattern:?} is not a stream pattern; use for example \"site/cam1\", \"site/*\", or \"*\" for all"));
     }
     Ok(match pattern {
         "*" => String::new(),
@@ -289,13 +299,14 @@ fn streams(pattern: &str) -> Result<String, String> {
 }
 
 fn name(text: &str) -> Result<String, String> {
-    // As MediaMTX takes them (its conf/credential.go), but for what has a meaning there.
+    // Accept the same characters as MediaMTX (`conf/credential.go`), but reject names with a special meaning.
     let fits = |c: char| c.is_ascii_alphanumeric() || "!$()*+.;<=>[]^_-{}@#&".contains(c);
     match text {
-        FLEET_USER | "any" => Err(format!("{text:?} has a meaning of its own; choose another")),
+        FLEET_USER | "any" => Err(format!("{text:?} is a reserved name; choose another")),
         text if !text.is_empty() && text.chars().all(fits) => Ok(text.to_owned()),
         _ => Err(format!(
-            "{text:?} does not do; it may hold A-Z a-z 0-9 and ! $ ( ) * + . ; < = > [ ] ^ _ - {{ }} @ # &"
+            "{text:?} is not a valid user name; allowed characters are A-Z a-z 0-9 and ! $ ( ) * + . ; < = \
+             > [ ] ^ _ - {{ }} @ # &"
         )),
     }
 }

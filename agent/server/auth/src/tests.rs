@@ -1,3 +1,5 @@
+//! Tests the authenticator against mock authentication and key servers.
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 
@@ -83,7 +85,7 @@ async fn passwords_tried_for_recordings_hold_up_nobody_at_mediamtx_and_tell_no_n
     for user in ["gate", "nobody"] {
         let asked = login("playback", user);
         let answer = tokio::time::timeout(Duration::from_millis(50), doorman.allows_here(&asked)).await;
-        assert!(answer.is_err(), "{user} is answered before any password was tried");
+        assert!(answer.is_err(), "{user} got a response without a password check");
     }
     drop(busy);
     assert!(doorman.allows_here(&login("playback", "gate")).await);
@@ -114,9 +116,9 @@ async fn whoever_is_no_user_is_asked_for_at_the_login_server_as_mediamtx_asks() 
     assert_eq!(
         ask(&json!({"action": "api", "password": "theirs", "ip": "127.0.0.1"})).await,
         401,
-        "it is the agent's alone"
+        "only the agent may use the API"
     );
-    assert_eq!(heard.lock().await.len(), 2, "the fleet's own credential is told to nobody");
+    assert_eq!(heard.lock().await.len(), 2, "the fleet's internal credentials are never forwarded");
 }
 
 #[tokio::test]
@@ -159,7 +161,7 @@ async fn tokens_are_good_by_a_set_that_is_read_again_for_a_new_key() {
     assert!(allows("read", "cam1", 1).await);
     assert!(!allows("read", "cam2", 1).await && !allows("publish", "cam1", 1).await);
     *published.lock().await = set(2);
-    assert!(!allows("read", "cam1", 2).await, "whoever makes tokens up does not make it ask each time");
+    assert!(!allows("read", "cam1", 2).await, "unknown keys do not trigger a fetch every time");
     let pass = async |seconds| {
         tokio::time::pause();
         tokio::time::advance(Duration::from_secs(seconds)).await;
@@ -168,7 +170,7 @@ async fn tokens_are_good_by_a_set_that_is_read_again_for_a_new_key() {
     pass(11).await;
     assert!(allows("read", "cam1", 2).await && !allows("read", "cam1", 1).await);
 
-    // A key is taken away, and the client for whom the set is read again leaves before the answer.
+    // A key is removed, and the client that triggers the refresh disconnects before it completes.
     let mut answer = published.lock().await;
     *answer = set(3);
     pass(301).await;
@@ -205,7 +207,7 @@ async fn a_login_server_that_is_away_is_found_until_it_answers_or_nobody_asks_fo
     let doorman = doorman(&format!("http = \"{login}/mtx\"\njwks = \"http://127.0.0.1:1/\"\n"));
     let finder = doorman.finder("a".parse().unwrap());
     let found = || finder().into_iter().map(|found| found.concerned.why).collect::<String>();
-    // Of a key that nobody has seen.
+    // A token with an unknown key triggers a fetch of the key set.
     let token = "eyJhbGciOiJFZERTQSJ9.e30.AA";
     let ask = async || doorman.allows(&question("read", "cam1", "10.0.0.1", "anna", token)).await;
     assert_eq!(found(), "");

@@ -1,4 +1,4 @@
-//! The connection for acting, and what is asked through it by more than one. Each exchange has its own time limit.
+//! API commands that several modules share. They use the command connection, and each request has its own timeout.
 
 use hyper::Method;
 use mtxfleet_wire::StreamName;
@@ -8,18 +8,19 @@ use super::listing::{self, Configured};
 use super::{MediaMtx, ServerProblem};
 
 impl MediaMtx {
-    /// Every path of the configuration.
+/// Lists all configured paths.
     pub(super) async fn configured(&self) -> Result<Vec<Configured>, ServerProblem> {
         let paths = self.act(async |client: &mut Client| listing::configured(client).await).await?;
-        paths.ok_or_else(|| ServerProblem::Odd("404 for /v3/config/paths/list; tried with MediaMTX 1.20".to_owned()))
+        paths.ok_or_else(|| ServerProblem::Odd("404 for /v3/config/paths/list: this MediaMTX version may be unsupported (tested with 1.20)".to_owned()))
     }
 
-    /// What a path is configured with; `None` for one that is not there.
+    /// Returns a path's configuration as JSON, or `None` if the path does not exist.
     pub(super) async fn configuration(&self, stream: &StreamName) -> Result<Option<String>, ServerProblem> {
         self.ask(Method::GET, format!("/v3/config/paths/get/{stream}"), "").await
     }
 
-    /// `verb` is `add` or `replace`, and `settings` a JSON object. False: there is no such path.
+    /// Adds or replaces a path. `verb` is `add` or `replace`, and `settings` is a JSON object. Returns false if the
+    /// path does not exist.
     pub(super) async fn put_path(
         &self,
         verb: &str,
@@ -29,12 +30,12 @@ impl MediaMtx {
         Ok(self.ask(Method::POST, format!("/v3/config/paths/{verb}/{stream}"), settings).await?.is_some())
     }
 
-    /// One that is gone already is no error.
+    /// Deletes a path. It is not an error if the path does not exist.
     pub(super) async fn delete_path(&self, stream: &StreamName) -> Result<(), ServerProblem> {
         self.ask(Method::DELETE, format!("/v3/config/paths/delete/{stream}"), "").await.map(drop)
     }
 
-    /// The body of the answer; `None` is 404.
+    /// Sends a request and returns the response body, or `None` for a 404.
     pub(super) async fn ask(&self, method: Method, path: String, body: &str) -> Result<Option<String>, ServerProblem> {
         let (body, text) = (body.to_owned(), |answer: &[u8]| String::from_utf8_lossy(answer).into_owned());
         self.act(async move |client: &mut Client| Ok(client.exchange(method, &path, body.into()).await?.map(text)))

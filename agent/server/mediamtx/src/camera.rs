@@ -1,8 +1,8 @@
-//! Asks a camera why it delivers nothing, since MediaMTX's API does not say it: as MediaMTX would, up to the request after
-//! which media would flow.
+//! Diagnoses a pulled camera that sends no data, because MediaMTX's API does not report the reason. The probe makes the
+//! same requests as MediaMTX, but stops before PLAY.
 //!
-//! **In MediaMTX's place, never beside it**: some cameras serve one connection. So its path is out of MediaMTX before
-//! ([`mtxfleet_node::cameras`] sees to that), and the camera is asked once, with one login.
+//! **The probe must never run while MediaMTX is also connecting**, because some cameras accept only one connection.
+//! [`mtxfleet_node::cameras`] removes the camera's path first. The probe connects once and tries the credentials once.
 
 mod conversation;
 
@@ -18,12 +18,14 @@ use tokio::time::timeout;
 pub(crate) use self::conversation::described;
 use self::conversation::{Conversation, Transport};
 
-/// As long as MediaMTX gives a camera by default (`readTimeout`, v1.20.1).
+/// The same as MediaMTX's default `readTimeout` (v1.20.1).
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 
+/// Probes the camera.
+///
 /// # Errors
-/// Why MediaMTX would get nothing from it.
+/// Returns the reason why MediaMTX would receive no data from the camera.
 pub async fn ask(camera: &Camera) -> Result<(), CameraFault> {
     let url = camera.url();
     let host = url.host_str().unwrap_or_default();

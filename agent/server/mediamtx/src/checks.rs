@@ -1,4 +1,5 @@
-//! Whether RTSP ports and agents answer: this node's own, and those of a few peers.
+//! Health checks of RTSP ports and agents, for this node and a few peers. This module also runs the command that
+//! restarts MediaMTX.
 
 use std::time::Duration;
 
@@ -10,12 +11,12 @@ use tokio::net::TcpStream;
 
 use crate::rtsp::Connection;
 
-/// For one answer; a server that needs longer serves nobody.
+/// The timeout for one check. A server that takes longer is of no use to clients.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// For the command that starts MediaMTX again.
+/// The timeout for the command that restarts MediaMTX.
 const RESTART_WITHIN: Duration = Duration::from_secs(25);
 
-/// Takes at most 6 s.
+/// Runs all checks concurrently. This takes at most 6 s.
 pub async fn check(list: CheckList, client: &reqwest::Client) -> Checked {
     let own = async {
         match &list.own {
@@ -33,12 +34,13 @@ pub async fn check(list: CheckList, client: &reqwest::Client) -> Checked {
     Checked { own, peers: peers.into_iter().flatten().collect(), silent }
 }
 
-/// Whether an RTSP server answers `OPTIONS` with whatever status (RFC 2326, section 10.1), or speaks TLS only.
+/// Whether the RTSP server responds to `OPTIONS` with any status (RFC 2326, section 10.1), or accepts only TLS.
 pub async fn rtsp_answers(address: &str) -> bool {
     plain_rtsp_answers(address).await || speaks_tls(address).await
 }
 
-/// Whether it shows a certificate, whosever it is: nothing secret is said to it.
+/// Whether the server presents any TLS certificate. The handshake is expected to fail verification, and no secrets are
+/// sent.
 pub async fn speaks_tls(address: &str) -> bool {
     let Some((host, _)) = address.rsplit_once(':') else { return false };
     let nobody = Trust::Certificate("00".repeat(32));
@@ -64,21 +66,21 @@ async fn agent_answers(client: &reqwest::Client, http: &str) -> bool {
     client.get(url).timeout(ANSWER_WITHIN).send().await.is_ok_and(|answer| answer.status().is_success())
 }
 
-/// Runs the operator's command, bounded, and says how it ended.
+/// Runs `mediamtx.restart_command` with a timeout and logs the result.
 pub async fn restart_server(command: Vec<String>) {
     let Some((program, arguments)) = command.split_first() else { return };
-    tracing::warn!(command = command.join(" "), "MediaMTX is ill; it is started again");
+    tracing::warn!(command = command.join(" "), "MediaMTX is unhealthy, restarting it");
     let mut run = tokio::process::Command::new(program);
     run.args(arguments).stdin(std::process::Stdio::null()).kill_on_drop(true);
     match tokio::time::timeout(RESTART_WITHIN, run.output()).await {
-        Ok(Ok(done)) if done.status.success() => tracing::info!("mediamtx.restart_command has ended"),
+        Ok(Ok(done)) if done.status.success() => tracing::info!("mediamtx.restart_command succeeded"),
         Ok(Ok(done)) => {
             let said = String::from_utf8_lossy(&done.stderr);
             let said: String = said.trim().chars().take(300).collect();
-            tracing::error!(status = %done.status, said, "mediamtx.restart_command failed; run it by hand to see why");
+            tracing::error!(status = %done.status, said, "mediamtx.restart_command failed, run it manually to see why");
         }
-        Ok(Err(error)) => tracing::error!(%error, "mediamtx.restart_command cannot be run; correct it"),
-        Err(_) => tracing::error!("mediamtx.restart_command did not end within 25 s and was killed"),
+        Ok(Err(error)) => tracing::error!(%error, "cannot run mediamtx.restart_command, check the setting"),
+        Err(_) => tracing::error!("mediamtx.restart_command did not finish within 25 s and was killed"),
     }
 }
 
@@ -89,7 +91,7 @@ mod tests {
 
     use super::*;
 
-    /// A listener that says `word` to whoever asks something.
+    /// Starts a server that sends `response` for any request, and returns its address.
     async fn says(word: &'static str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -112,7 +114,7 @@ mod tests {
         assert!(!rtsp_answers("no such address").await);
     }
 
-    /// MediaMTX with `rtspEncryption: strict`.
+    /// Tests against MediaMTX with `rtspEncryption: strict`.
     #[tokio::test]
     async fn a_server_that_speaks_tls_only_answers_too() {
         use mtxfleet_test_support::real_server::RealServer;

@@ -1,6 +1,6 @@
-//! A small HTTP/1.1 client for one server on loopback: one connection, kept alive; one exchange at a time; bodies
-//! bounded and read into a buffer that is used again. A pooled client with TLS costs several times the CPU and memory
-//! of the rest of a sample.
+//! A minimal HTTP/1.1 client for MediaMTX's API on loopback. It keeps one connection alive, sends one request at a
+//! time, and reads size-limited bodies into a reused buffer. A pooled client with TLS would cost several times as much
+//! CPU and memory as the rest of a sample.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -19,39 +19,40 @@ use super::Credentials;
 /// A page of 1,000 sessions takes about 1 MiB (v1.20.1).
 const MAX_BODY: usize = 16 * 1024 * 1024;
 
-/// hyper's own read buffer, which else grows to 400 KiB.
+/// Limits hyper's read buffer, which would otherwise grow to 400 KiB.
 const READ_BUFFER: usize = 64 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    #[error("mediamtx.api {0}: only plain http is spoken to the API, which belongs on loopback")]
+    #[error("mediamtx.api {0}: only plain http is supported, and the API should listen on loopback")]
     Scheme(Url),
-    #[error("mediamtx.api {0}: a host is missing")]
+    #[error("mediamtx.api {0}: the URL has no host")]
     Host(Url),
     #[error("mediamtx.api: put the credentials in mediamtx.user and mediamtx.password, not in the URL")]
     CredentialsInUrl,
 }
 
-/// The body of a 200. `None` is 404: the session, or the whole list, is not there.
+/// The body of a 200 response, or `None` for a 404, which means that the session or list does not exist.
 type Answer<'a> = Result<Option<&'a [u8]>, ServerProblem>;
 
 #[derive(Debug)]
 pub(super) struct Client {
     host: String,
     port: u16,
-    /// `host:port` as the `Host` header has it.
+    /// The value of the `Host` header.
     authority: HeaderValue,
-    /// What stands before `/v3`; empty unless the API is behind a proxy.
+    /// The path prefix before `/v3`. Empty unless the API is behind a proxy.
     prefix: String,
     authorization: Option<HeaderValue>,
     connection: Option<Connection>,
-    /// Made so far.
+    /// The number of connections opened so far.
     connections: u64,
-    /// As large as the largest answer, which comes again within a minute: new memory for it costs more than reading it.
+    /// The response buffer. It keeps the capacity of the largest response, which recurs within a minute. Reallocating
+    /// would cost more than reading it.
     body: Vec<u8>,
 }
 
-/// Ends its driver when dropped, even in the middle of an exchange.
+/// A connection whose driver task is aborted on drop, even in the middle of a request.
 #[derive(Debug)]
 struct Connection {
     sender: SendRequest<Full<Bytes>>,
@@ -76,7 +77,7 @@ impl Client {
         let shown = api.host_str().ok_or_else(no_host)?;
         let port = api.port_or_known_default().ok_or_else(no_host)?;
         let authorization = credentials.map(|credentials| {
-            let mut value = HeaderValue::try_from(credentials.basic()).expect("base64 fits into a header");
+            let mut value = HeaderValue::try_from(credentials.basic()).expect("base64 is a valid header value");
             value.set_sensitive(true);
             value
         });
@@ -92,7 +93,7 @@ impl Client {
         })
     }
 
-    /// How many connections there were: with another one the server may be another, too.
+    /// Returns the number of connections opened so far. A new connection may mean that the server has restarted.
     pub(super) const fn connections(&self) -> u64 {
         self.connections
     }
@@ -105,8 +106,8 @@ impl Client {
         self.exchange(Method::GET, path_and_query, Bytes::new()).await
     }
 
-    /// The connection is put back only when the whole body has been read: an exchange that fails or is dropped
-    /// half-way takes its connection along, so that no later one reads its rest.
+    /// Sends a request and reads the response. The connection is reused only after the whole body has been read, so a
+    /// failed or cancelled request cannot leave stale data for the next one.
     pub(super) async fn exchange(&mut self, method: Method, path_and_query: &str, body: Bytes) -> Answer<'_> {
         let kept = self.connection.take().filter(|connection| connection.sender.is_ready());
         let was_kept = kept.is_some();
@@ -116,7 +117,7 @@ impl Client {
         };
         let mut sent = connection.sender.send_request(self.request(&method, path_and_query, body.clone())?).await;
         if was_kept && sent.as_ref().is_err_and(|e| e.is_canceled() || e.is_incomplete_message() || e.is_closed()) {
-            // The server had closed the idle connection: that says nothing about the server.
+            // The server closed the idle connection, which is normal, so retry on a new one.
             connection = self.connect().await?;
             sent = connection.sender.send_request(self.request(&method, path_and_query, body.clone())?).await;
         }
@@ -127,14 +128,14 @@ impl Client {
         self.connection = Some(connection);
         match status {
             StatusCode::OK if html => Err(ServerProblem::Odd(format!(
-                "a web page instead of JSON: does mediamtx.api ({}) point at MediaMTX's API?",
+                "received a web page instead of JSON: does mediamtx.api ({}) point at MediaMTX's API?",
                 self.shown()
             ))),
             StatusCode::OK => Ok(Some(&self.body)),
             StatusCode::NOT_FOUND => Ok(None),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(ServerProblem::Odd(format!(
-                "{}: render mediamtx.yml again, or, where the file is your own, set mediamtx.user and mediamtx.password to a user \
-                 that has the permission `action: api`",
+                "{}: render mediamtx.yml again. If you maintain that file yourself, set mediamtx.user and \
+                 mediamtx.password to a user that has the permission `action: api`",
                 status.as_u16()
             ))),
             _ => Err(ServerProblem::Odd(format!("{status} for {path_and_query}: {}", excerpt(&self.body)))),
@@ -158,21 +159,21 @@ impl Client {
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, "application/json");
         }
-        request.body(Full::new(body)).map_err(|e| ServerProblem::Odd(format!("no request for {path_and_query}: {e}")))
+        request.body(Full::new(body)).map_err(|e| ServerProblem::Odd(format!("cannot build the request for {path_and_query}: {e}")))
     }
 
     async fn connect(&mut self) -> Result<Connection, ServerProblem> {
         let stream = TcpStream::connect((self.host.as_str(), self.port)).await.map_err(|e| {
-            ServerProblem::Away(format!("{}: {e}; is it running, with `api: yes` and this `apiAddress`?", self.shown()))
+            ServerProblem::Away(format!("{}: {e}; is MediaMTX running, with `api: yes` and this `apiAddress`?", self.shown()))
         })?;
-        // A request is one small write; waiting to fill a segment would only add delay.
+        // Each request is one small write, so Nagle's algorithm would only add delay.
         stream.set_nodelay(true).map_err(|e| self.away(&e))?;
         let (sender, driver) = http1::Builder::new()
             .max_buf_size(READ_BUFFER)
             .handshake(TokioIo::new(stream))
             .await
             .map_err(|e| self.away(&e))?;
-        // What goes wrong shows in the exchange that it breaks.
+        // The driver's result can be ignored, because errors also surface in the affected request.
         let driver = tokio::spawn(driver);
         self.connections += 1;
         Ok(Connection { sender, driver: driver.abort_handle() })
@@ -185,7 +186,7 @@ impl Client {
             let frame = frame.map_err(|e| self.away(&e))?;
             let Some(data) = frame.data_ref() else { continue };
             if self.body.len() + data.len() > MAX_BODY {
-                return Err(ServerProblem::Odd(format!("an answer of more than {} MiB", MAX_BODY >> 20)));
+                return Err(ServerProblem::Odd(format!("the response exceeds {} MiB", MAX_BODY >> 20)));
             }
             self.body.extend_from_slice(data);
         }
@@ -206,7 +207,7 @@ fn is_html(response: &Response<Incoming>) -> bool {
     content_type.and_then(|value| value.to_str().ok()).is_some_and(|value| value.starts_with("text/html"))
 }
 
-/// The start of a body, on one line, for a message.
+/// Returns the start of a body as a single line, for error messages.
 pub(super) fn excerpt(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(&body[..body.len().min(160)]);
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()

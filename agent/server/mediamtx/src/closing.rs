@@ -1,10 +1,10 @@
-//! Disconnects who publishes a stream, and with it all who read it there, by closing its path.
+//! Disconnects a stream's publisher, and with it the stream's readers on this node, by making MediaMTX close the path.
 //!
-//! A publisher whose session is kicked while packets arrive can crash MediaMTX 1.20.1 (once in 30 to 160 times, in
-//! `SubStream.WriteUnit`): `APISessionsKick` takes the stream from under the session. A path is closed in order when it is
-//! configured otherwise (`doReloadConf` in `internal/core/path_manager.go`). So for a moment its [`SETTING`] is another one: in
-//! a path that is added for it, or in the operator's own where there is one of this name. What stands there says what is to
-//! come of the path, so that an agent that ends in the middle leaves nothing behind: the next one puts it right.
+//! Kicking a publisher's session while packets arrive can crash MediaMTX 1.20.1, once in 30 to 160 attempts:
+//! `APISessionsKick` removes the stream while `SubStream.WriteUnit` is using it. A path is closed safely when its
+//! configuration changes (`doReloadConf` in `internal/core/path_manager.go`). This module therefore briefly changes
+//! [`SETTING`], either in a temporary path or in the operator's path of that name. The temporary value records how to
+//! undo the change, so the next agent can clean up if this one stops halfway.
 
 use std::time::Duration;
 
@@ -14,27 +14,27 @@ use mtxfleet_wire::StreamName;
 
 use super::{MediaMtx, ServerProblem};
 
-/// A text that only sources of RTSP have a use for, and for which MediaMTX closes a path.
+/// A string setting that only RTSP sources use. Changing it makes MediaMTX close the path.
 const SETTING: &str = "rtspRangeStart";
-/// What it is in a path that was added ...
+/// The value of [`SETTING`] in a temporary path.
 const ADDED: &str = "mtxfleet-closes-this-path";
-/// ... and in one of the operator's, before what it was.
+/// The prefix for the original value of [`SETTING`] in one of the operator's paths.
 const CHANGED: &str = "mtxfleet-closes-this-path,which-had:";
 
-/// How often, and after how long, a path that could not be put right is tried again.
+/// The number of retries for restoring a path.
 const TRY_AGAIN: u32 = 5;
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
-/// What is to come of a path that was closed.
+/// How to undo the change that closed a path.
 #[derive(Debug)]
 enum Then {
     Deleted,
-    /// With its [`SETTING`] of before.
+    /// Sets [`SETTING`] back to this value.
     AsBefore(String),
 }
 
 impl Then {
-    /// `None` for a path that nobody closes.
+    /// Returns `None` if the path is not being closed.
     fn of(setting: &str) -> Option<Self> {
         match setting.strip_prefix(CHANGED) {
             Some(before) => Some(Self::AsBefore(before.to_owned())),
@@ -43,7 +43,7 @@ impl Then {
     }
 }
 
-/// Whether a path with this [`SETTING`] is there for a moment only.
+/// Whether this value of [`SETTING`] marks a temporary path.
 pub(super) fn is_added(setting: &str) -> bool {
     setting == ADDED
 }
@@ -53,17 +53,19 @@ fn settings(value: &str) -> String {
 }
 
 impl MediaMtx {
-    /// Disconnects who publishes a stream. Where MediaMTX lets nobody change the path, the session is kicked.
+    /// Disconnects a stream's publisher. If MediaMTX does not allow the path to be changed, the session is kicked
+    /// instead.
     ///
     /// # Errors
-    /// As [`Self::disconnect`].
+    /// The same as for [`Self::disconnect`].
     pub async fn disconnect_publisher(
         &self,
         stream: &StreamName,
         protocol: Protocol,
         session: &str,
     ) -> Result<(), ServerProblem> {
-        // Looked for first: an answer that does not come says nothing of whose path there is.
+        // Check whether the path exists first. If an `add` timed out, it would be unclear whether the path is ours or
+        // the operator's.
         let (changed, then) = match self.setting_of(stream).await? {
             None => (self.put_path("add", stream, &settings(ADDED)).await.map(|_| true), Then::Deleted),
             Some(left) if is_added(&left) => (Ok(true), Then::Deleted),
@@ -72,12 +74,12 @@ impl MediaMtx {
         if matches!(changed, Ok(false) | Err(ServerProblem::Odd(_))) {
             return self.disconnect(protocol, session).await;
         }
-        // Also when no answer came: a path that is left behind would be in the way of whatever has its name later.
+        // Clean up even after a timeout, because a leftover path would block later uses of its name.
         let done = self.put_right(stream, &then).await;
         changed.and(done)
     }
 
-    /// Puts right what is left of an agent that ended while it disconnected somebody.
+    /// Cleans up paths left behind by an agent that stopped while disconnecting a publisher.
     pub(super) async fn put_paths_right(&self) -> Result<(), ServerProblem> {
         for path in self.configured().await? {
             if let (Ok(stream), Some(then)) = (StreamName::new(path.name), Then::of(&path.range_start)) {
@@ -102,7 +104,7 @@ impl MediaMtx {
         }
     }
 
-    /// What the [`SETTING`] of a path is when nobody closes it; `None`: there is no such path.
+    /// Returns the path's original value of [`SETTING`], or `None` if the path does not exist.
     async fn setting_of(&self, stream: &StreamName) -> Result<Option<String>, ServerProblem> {
         let Some(configuration) = self.configuration(stream).await? else { return Ok(None) };
         let configuration: serde_json::Value = serde_json::from_str(&configuration).unwrap_or_default();
@@ -110,7 +112,7 @@ impl MediaMtx {
         Ok(Some(setting.strip_prefix(CHANGED).unwrap_or(setting).to_owned()))
     }
 
-    /// False: there is no such path.
+    /// Changes [`SETTING`] in a path. Returns false if the path does not exist.
     async fn change(&self, stream: &StreamName, setting: &str) -> Result<bool, ServerProblem> {
         Ok(self.ask(Method::PATCH, format!("/v3/config/paths/patch/{stream}"), &settings(setting)).await?.is_some())
     }
@@ -134,11 +136,11 @@ mod tests {
         let settings = MediaMtxSettings { api, credentials: None, timeout: Duration::from_secs(10) };
         let (mediamtx, clock) = (MediaMtx::new(settings).expect("valid"), Clock::start());
         let [cam1, cam2] = ["cam1", "cam2"].map(|name| StreamName::new(name).expect("valid"));
-        let configuration = async |stream: &StreamName| mediamtx.configuration(stream).await.expect("answered");
+        let configuration = async |stream: &StreamName| mediamtx.configuration(stream).await.expect("a response");
         let before = configuration(&cam1).await;
         let _camera = server.publish("cam1");
         let publisher = async || {
-            let sessions = mediamtx.sample(&clock).await.expect("answered").sessions;
+            let sessions = mediamtx.sample(&clock).await.expect("a response").sessions;
             sessions.into_iter().find(|session| session.state == SessionState::Publish)
         };
         let mut publishes = None;
@@ -147,16 +149,16 @@ mod tests {
             publishes.is_some()
         })
         .await;
-        let session = publishes.expect("it publishes");
+        let session = publishes.expect("the camera is publishing");
         mediamtx.disconnect_publisher(&cam1, session.protocol, &session.id).await.expect("disconnected");
-        wait_for("the camera's end", async || publisher().await.is_none()).await;
-        wait_for("its path as before", async || configuration(&cam1).await == before).await;
+        wait_for("the camera to be disconnected", async || publisher().await.is_none()).await;
+        wait_for("the path to be restored", async || configuration(&cam1).await == before).await;
 
-        assert!(mediamtx.change(&cam1, &format!("{CHANGED}now")).await.expect("answered"));
-        mediamtx.put_path("add", &cam2, &super::settings(ADDED)).await.expect("answered");
+        assert!(mediamtx.change(&cam1, &format!("{CHANGED}now")).await.expect("a response"));
+        mediamtx.put_path("add", &cam2, &super::settings(ADDED)).await.expect("a response");
         wait_for("both to be listed", async || configuration(&cam2).await.is_some()).await;
-        mediamtx.put_paths_right().await.expect("answered");
-        wait_for("both as before", async || {
+        mediamtx.put_paths_right().await.expect("a response");
+        wait_for("both paths to be restored", async || {
             configuration(&cam1).await == before && configuration(&cam2).await.is_none()
         })
         .await;

@@ -1,8 +1,8 @@
-//! What `fuzz/` tries.
+//! Entry points for the fuzz targets in `fuzz/`.
 
 use crate::camera::described;
 
-/// What a camera answers, or whatever is at its address.
+/// Parses arbitrary bytes as a camera's response to `DESCRIBE`.
 pub fn camera(bytes: &[u8]) {
     let _ = described(bytes);
 }

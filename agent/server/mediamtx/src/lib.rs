@@ -1,10 +1,12 @@
-//! MediaMTX: its API, sampled; sessions disconnected; streams kept warm.
+//! The agent's adapter for the local MediaMTX server. It polls the control API, disconnects sessions, manages the paths
+//! of pulled cameras, and keeps streams open ahead of a move.
 //!
-//! [`MediaMtx`] looks at the server once a second. A look is whole or it is a [`ServerProblem`]: a listing of which a
-//! page is missing is never taken as complete, since a session that is not seen looks like one that has left.
-//! [`Warmer`] keeps streams open by reading them.
+//! [`MediaMtx`] samples the server once per second. A sample is either complete or a [`ServerProblem`]. A partial
+//! listing is never used, because a session missing from it would look as if it had disconnected. [`Warmer`] keeps
+//! streams open by reading them.
 //!
-//! Reference: <https://mediamtx.org/docs/references/control-api>; shapes of v1.20.1 stand in `tests/`.
+//! The API is documented at <https://mediamtx.org/docs/references/control-api>. Example responses from v1.20.1 are in
+//! `tests/`.
 
 mod acting;
 pub mod camera;
@@ -57,46 +59,47 @@ use self::listing::PROTOCOLS;
 use self::paths_by_file::Marks;
 use mtxfleet_wire::Mono;
 
-/// A list of a protocol that is off (the server answers 404) is asked again after this long. A new connection to the
-/// API, which a restart of the server makes, asks for all of them at once.
+/// How long to wait before requesting the session list of a disabled protocol (404) again. A new API connection, as
+/// after a restart of MediaMTX, resets this wait.
 const ASK_AGAIN: Duration = Duration::from_secs(60);
 
-/// Its configuration is read so often, since it takes up a file that was changed and keeps its connections; with many paths in it
-/// less often, as MediaMTX writes 2 KiB for each.
+/// How often MediaMTX's configuration is read. Polling is necessary because MediaMTX reloads a changed file without
+/// closing API connections. The interval grows with the number of paths, because each adds 2 KiB to the response.
 const READ_EVERY: Duration = Duration::from_secs(5);
 const FOR_EACH_PATH: Duration = Duration::from_millis(50);
 
-/// A server that answered oddly and then not at all is taken for one that takes its time; after so long it is away.
+/// For this long after an unexpected response, a timeout is reported as that same problem. After that, the server
+/// counts as unreachable.
 const ODD_FOR: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
 pub struct MediaMtxSettings {
-    /// `http://host:port` of the control API.
+    /// The URL of the control API, as `http://host:port`.
     pub api: Url,
-    /// For a server whose `authInternalUsers` asks them of whoever uses `action: api`.
+    /// Credentials for a server whose `authInternalUsers` requires them for `action: api`.
     pub credentials: Option<Credentials>,
-    /// Bound on a whole look at the server, or on one disconnection.
+    /// The timeout for one complete sample, or for one command.
     pub timeout: Duration,
 }
 
-/// The control API of the MediaMTX beside this agent. Keeps one connection for looking and one for acting, so that a
-/// disconnection does not wait for a listing.
+/// A client for the control API of the local MediaMTX. It uses separate connections for polling and for commands, so
+/// that a command never waits for a listing.
 #[derive(Debug)]
 pub struct MediaMtx {
     timeout: Duration,
     has_credentials: bool,
     looking: Mutex<Looking>,
     acting: Mutex<Client>,
-    /// Held while the paths of cameras are changed, and while its file is.
+    /// Held while camera paths or the configuration file are being changed.
     pub configuring: Mutex<()>,
-    /// Held after a change of its file, while it would not notice another.
+    /// Held after a change to the configuration file, for as long as MediaMTX would ignore another change.
     pub deaf: Arc<Mutex<()>>,
     pub file_word: watch::Sender<FileWord>,
-    /// Changes whenever the server may have been started again, and answers.
+    /// Changes whenever the server responds on a new connection, which means that it may have restarted.
     starts: watch::Sender<u64>,
-    /// As they were compared last. Changes when a look finds others.
+    /// The marks on MediaMTX's paths at the last comparison. Updated when a poll finds different ones.
     marks: watch::Sender<Marks>,
-    /// Its port for RTSP through TLS where it speaks nothing else, as last seen; 0 where it does.
+    /// MediaMTX's RTSPS port if it accepts only TLS, or 0 if it accepts plain RTSP.
     pub tls_only_at: Arc<AtomicU16>,
     known_users: Mutex<clients::KnownUsers>,
 }
@@ -104,26 +107,26 @@ pub struct MediaMtx {
 #[derive(Debug)]
 struct Looking {
     client: Client,
-    /// Which of its connections the last look went through.
+    /// The sequence number of the connection that the last poll used.
     connection: u64,
-    /// For each of [`PROTOCOLS`]: until when its list is not asked, as its protocol is off.
+    /// For each of [`PROTOCOLS`], the time until which its list is skipped because the protocol is disabled.
     off_until: [Option<Mono>; PROTOCOLS.len()],
-    /// How many sessions of each kind the last look, or glance, saw.
+    /// The most recent session count for each protocol.
     counts: [usize; PROTOCOLS.len()],
-    /// Until when its configuration is believed to be as it was read last.
+    /// The time until which the cached configuration is considered current.
     configured_until: Option<Mono>,
     own_file: Arc<OwnFile>,
     certificate: certificate::CertificateProbe,
     marks: watch::Sender<Marks>,
-    /// What was odd about the last answer, if it was, and when that was.
+    /// The time and description of the last response, if it was unexpected.
     odd: Option<(Mono, String)>,
 }
 
 impl MediaMtx {
-    /// Opens no connection yet.
+    /// Creates the client without connecting.
     ///
     /// # Errors
-    /// When `api` is not an `http` URL with a host, or holds credentials of its own.
+    /// Fails if `api` is not an `http` URL with a host, or if it contains credentials.
     pub fn new(settings: MediaMtxSettings) -> Result<Self, SettingsError> {
         let client = || Client::new(&settings.api, settings.credentials.as_ref());
         let marks = watch::Sender::default();
@@ -152,16 +155,16 @@ impl MediaMtx {
         })
     }
 
-    /// Its file has changed.
+    /// Makes the next sample read the configuration again. Call this after the configuration file has changed.
     pub async fn read_again(&self) {
         self.looking.lock().await.configured_until = None;
     }
 
-    /// All paths, and all sessions of the protocols that are on.
+    /// Lists all paths, and all sessions of the enabled protocols.
     ///
     /// # Errors
-    /// [`ServerProblem::Away`] without connection or without the whole answer in time; [`ServerProblem::Odd`] when
-    /// what comes is not what MediaMTX says, or was not lately and nothing has come since. The next call starts afresh.
+    /// Returns [`ServerProblem::Away`] if the connection fails or the sample times out. Returns [`ServerProblem::Odd`]
+    /// for an unexpected response, or for a timeout shortly after one. The next call starts from scratch.
     pub async fn sample(&self, clock: &Clock) -> Result<ServerSample, ServerProblem> {
         let at = clock.mono();
         let look = async {
@@ -183,7 +186,8 @@ impl MediaMtx {
                 }
                 sample
             }),
-            // MediaMTX answers wrong credentials after a pause of up to 4 s: that is no absence.
+            // MediaMTX delays its response to wrong credentials by up to 4 s, which must not count as being
+            // unreachable.
             Err(_) => Err(match &self.looking.lock().await.odd {
                 Some((answered, why)) if at.since(*answered) < ODD_FOR => ServerProblem::Odd(why.clone()),
                 _ => self.too_late(),
@@ -191,34 +195,34 @@ impl MediaMtx {
         }
     }
 
-    /// Whether the number of sessions is another than at the last look: a fraction of a look's work. What goes wrong is for
-    /// the next look to find.
+    /// Returns whether any session count has changed since the last poll. This is much cheaper than a full sample.
+    /// Errors are ignored, because the next sample reports them.
     pub async fn glance(&self, clock: &Clock) -> bool {
         let at = clock.mono();
         let glance = async { self.looking.lock().await.glance(at).await };
         tokio::time::timeout(self.timeout, glance).await.is_ok_and(|seen| seen.unwrap_or(false))
     }
 
-    /// Disconnects one session. One that is gone already is no error.
+    /// Disconnects one session. It is not an error if the session no longer exists.
     ///
     /// # Errors
-    /// As [`Self::sample`]; the session may have been disconnected all the same.
+    /// The same as for [`Self::sample`]. The session may have been disconnected despite an error.
     pub async fn disconnect(&self, protocol: Protocol, session: &str) -> Result<(), ServerProblem> {
         if session.is_empty() || !session.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
-            return Err(ServerProblem::Odd(format!("{session:?} is no session id")));
+            return Err(ServerProblem::Odd(format!("{session:?} is not a valid session ID")));
         }
         let path = format!("/v3/{}/kick/{session}", listing::list(protocol));
         self.ask(Method::POST, path, "").await.map(drop)
     }
 
-    /// The exchange that ran out of time was dropped with its connection.
+    /// Builds the error for a timeout. The timed-out request has been dropped together with its connection.
     fn too_late(&self) -> ServerProblem {
         ServerProblem::Away(format!(
-            "no whole answer within {:?}{}",
+            "no complete response within {:?}{}",
             self.timeout,
-            // internal/auth of MediaMTX pauses up to 4 s after wrong credentials.
+            // MediaMTX's `internal/auth` pauses for up to 4 s after wrong credentials.
             if self.has_credentials {
-                "; it also pauses so after a wrong mediamtx.user or mediamtx.password"
+                "; MediaMTX also delays its response if mediamtx.user or mediamtx.password is wrong"
             } else {
                 ""
             }
@@ -231,7 +235,7 @@ impl Looking {
         let paths = listing::paths(&mut self.client).await?.ok_or_else(|| {
             ServerProblem::Odd("404 for /v3/paths/list: does mediamtx.api point at MediaMTX's control API?".to_owned())
         })?;
-        // A glance may have opened it.
+        // A session count check may have opened a new connection too.
         let connection = self.client.connections();
         if std::mem::replace(&mut self.connection, connection) != connection {
             self.off_until = Default::default();
@@ -258,15 +262,16 @@ impl Looking {
     }
 
     async fn read_configuration(&mut self, at: Mono, paths: &[PathSample]) -> Result<(), ServerProblem> {
-        // What it does not say is no illness.
+// A failure to read the global settings does not make the server unhealthy.
         let mut file = openness::read(&mut self.client, &mut self.certificate).await.unwrap_or_default();
         let marks = match listing::own_file(&mut self.client, &mut file).await {
             Err(ServerProblem::Odd(_)) => Marks::new(),
             read => read?,
         };
-        // London has UTC in winter: a server that was started then is known by a camera that came in summer, also when that has gone.
+        // Once local time has been detected, remember it. In a zone such as London, winter timestamps look like UTC, so
+        // only a path created in summer reveals it, and that path may disappear.
         file.has_local_time |= self.own_file.has_local_time || paths.iter().any(|path| path.has_local_time);
-        // Whoever shares it need not compare.
+        // Replace the `Arc` only on a change, so that consumers can compare pointers.
         if *self.own_file != file {
             self.own_file = Arc::new(file);
         }

@@ -1,4 +1,5 @@
-//! The API's lists, page by page, with the fields that are needed and no others.
+//! Reads the paginated lists of MediaMTX's API: paths, sessions and configured paths. Only the fields that the agent
+//! needs are parsed.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashSet};
@@ -14,17 +15,17 @@ use super::closing::is_added;
 use super::paths_by_file::Marks;
 use super::rfc3339;
 
-/// The server takes any number here (internal/api/paginate.go, v1.20.1), and one page is one consistent state, while
-/// what comes or goes between two pages shifts the second. So pages are a bound, not a habit.
+/// MediaMTX accepts any page size (`internal/api/paginate.go`, v1.20.1). A single page is a consistent snapshot,
+/// whereas items can shift between pages. The size is therefore large enough that most lists fit on one page.
 const ITEMS_PER_PAGE: usize = 10_000;
 
-/// More than this in one list is refused.
+/// A list with more pages than this is rejected.
 const MAX_PAGES: usize = 10;
 
-/// How often a list is begun anew when it changed between two of its pages.
+/// How many times a list is read if it keeps changing between pages.
 const TRIES: usize = 3;
 
-/// Everything by which MediaMTX 1.20.1 has publishers and readers that it connects to nobody for.
+/// All protocols over which MediaMTX 1.20.1 accepts incoming publishers and readers.
 pub(super) const PROTOCOLS: [Protocol; 8] = [
     Protocol::Rtsp,
     Protocol::Rtsps,
@@ -36,7 +37,7 @@ pub(super) const PROTOCOLS: [Protocol; 8] = [
     Protocol::Moq,
 ];
 
-/// Their list, as the API's URLs call it.
+/// Returns the name of the protocol's session list in API URLs.
 pub(super) const fn list(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Rtsp => "rtspsessions",
@@ -50,12 +51,12 @@ pub(super) const fn list(protocol: Protocol) -> &'static str {
     }
 }
 
-/// `None`: there is no such list.
+/// Lists the active paths. Returns `None` if the endpoint does not exist.
 pub(super) async fn paths(client: &mut Client) -> Result<Option<Vec<PathSample>>, ServerProblem> {
     read_whole(client, "paths", parse_paths, |path| &path.name).await
 }
 
-/// `None`: this protocol is off.
+/// Lists the sessions of one protocol. Returns `None` if the protocol is disabled.
 pub(super) async fn sessions(
     client: &mut Client,
     protocol: Protocol,
@@ -80,44 +81,44 @@ pub(super) async fn clients(
     read_whole(client, list(protocol), |body| parse(body, session), |session| &session.id).await
 }
 
-/// How many sessions there are; of one page with one of them on it. `None`: this protocol is off.
+/// Returns the number of sessions by requesting a page with a single item. Returns `None` if the protocol is disabled.
 pub(super) async fn count(client: &mut Client, protocol: Protocol) -> Result<Option<usize>, ServerProblem> {
     let list = list(protocol);
     let Some(body) = client.get(&format!("/v3/{list}/list?itemsPerPage=1&page=0")).await? else { return Ok(None) };
     let page = serde_json::from_slice::<Page<Option<IgnoredAny>>>(body);
-    Ok(Some(page.map_err(|error| ServerProblem::Odd(format!("no number of {list}: {error}")))?.item_count))
+    Ok(Some(page.map_err(|error| ServerProblem::Odd(format!("cannot parse the item count of {list}: {error}")))?.item_count))
 }
 
-/// Of one path, as its API gives them.
+/// The settings of one path, as returned by the API.
 pub(super) type PathSettings = serde_json::Map<String, serde_json::Value>;
 
-/// Every path of the configuration, with all of its settings.
+/// Lists every configured path with all of its settings.
 pub(super) async fn settings(client: &mut Client) -> Result<Vec<(String, PathSettings)>, ServerProblem> {
     let named =
         |path: PathSettings| Ok((path.get("name").and_then(|name| name.as_str()).unwrap_or_default().to_owned(), path));
     Ok(read_whole(client, "config/paths", |body| parse(body, named), |(name, _)| name).await?.unwrap_or_default())
 }
 
-/// Each with its [`super::MARK_KEY`], but for those that are there for a moment only.
+/// Maps each path to its value of [`super::MARK_KEY`]. Temporary paths that were added to close a stream are excluded.
 pub(super) fn marks(paths: Vec<Configured>) -> Marks {
     paths.into_iter().filter(|path| !is_added(&path.range_start)).map(|path| (path.name, path.mark)).collect()
 }
 
-/// Every path of the configuration. `None`: there is no such list.
+/// Lists every configured path. Returns `None` if the endpoint does not exist.
 pub(super) async fn configured(client: &mut Client) -> Result<Option<Vec<Configured>>, ServerProblem> {
     read_whole(client, "config/paths", parse_configured, |path| &path.name).await
 }
 
-/// Notes in `file` what the fleet has to know of the operator's own configuration, and gives the paths in it.
+/// Fills `file` with the facts about MediaMTX's configuration that the fleet needs, and returns the configured paths.
 pub(super) async fn own_file(client: &mut Client, file: &mut OwnFile) -> Result<Marks, ServerProblem> {
     let RawInfo { version, started } = match client.get("/v3/info").await? {
         Some(body) => serde_json::from_slice(body).unwrap_or_default(),
-        // It came with v1.15.2.
+        // The endpoint was added in v1.15.2.
         None => RawInfo { version: "v1.15.1 or older".to_owned(), ..RawInfo::default() },
     };
     let paths = configured(client).await?.unwrap_or_default();
     (file.version, file.has_local_time) = (version, is_local(&started));
-    // Cameras of the inventory are pulled all the time.
+    // These are the operator's own paths, because inventory cameras are never pulled on demand.
     file.on_demand = paths.iter().filter(|path| path.is_on_demand()).map(|path| path.name.clone()).collect();
     file.has_passwords_in_paths = paths.iter().any(Configured::has_passwords);
     (file.takes, file.recorded) = (takes(&paths), recorded(&paths));
@@ -132,12 +133,12 @@ fn recorded(paths: &[Configured]) -> Option<BTreeSet<String>> {
     is_said.then(|| read.map(|path| path.record_path.clone()).collect())
 }
 
-/// `Z` stands for UTC.
+/// Whether an RFC 3339 timestamp has a zone offset other than `Z` (UTC).
 fn is_local(time: &str) -> bool {
     !time.is_empty() && !time.ends_with('Z')
 }
 
-/// A file without any path has a way for nothing.
+/// Determines which kinds of stream the configuration accepts. A configuration without paths accepts none.
 fn takes(paths: &[Configured]) -> Option<Takes> {
     let sources: Vec<(&Configured, &str)> =
         paths.iter().map(|path| Some((path, path.source.as_deref()?))).collect::<Option<_>>()?;
@@ -146,7 +147,8 @@ fn takes(paths: &[Configured]) -> Option<Takes> {
     Some(Takes { publishers: sources.iter().any(|(_, source)| *source == "publisher"), asks })
 }
 
-/// Of a source such as `rtsp://user:password@127.0.0.1:8700/$G1`, which is no URL yet.
+/// Extracts the port from a source such as `rtsp://user:password@127.0.0.1:8700/$G1`. The source is a template, so it
+/// may not be a valid URL.
 fn port(source: &str) -> Option<u16> {
     let (_, rest) = source.split_once("://")?;
     let host = rest.split('/').next()?.rsplit('@').next()?;
@@ -172,7 +174,7 @@ async fn read_whole<T>(
     'again: for _ in 0..TRIES {
         let Some(first) = read_page(client, list, 0, &parse).await? else { return Ok(None) };
         if first.page_count > MAX_PAGES {
-            return Err(ServerProblem::Odd(format!("{} {list}, of which this agent reads none", first.item_count)));
+            return Err(ServerProblem::Odd(format!("MediaMTX has {} {list}, which is more than this agent supports", first.item_count)));
         }
         let mut items = first.items;
         for number in 1..first.page_count {
@@ -187,7 +189,7 @@ async fn read_whole<T>(
         }
         return Ok(Some(items));
     }
-    Err(ServerProblem::Odd(format!("the list of {list} was not whole in {TRIES} readings")))
+    Err(ServerProblem::Odd(format!("the list of {list} was inconsistent in each of {TRIES} attempts")))
 }
 
 async fn read_page<T>(
@@ -200,14 +202,15 @@ async fn read_page<T>(
     let Some(body) = client.get(&path).await? else { return Ok(None) };
     parse(body).map(Some).map_err(|e| {
         ServerProblem::Odd(match e.classify() {
-            Category::Eof => format!("half a JSON for the list of {list} ({} bytes)", body.len()),
-            Category::Data => format!("a list of {list} in a shape not known here ({e}); tried with MediaMTX 1.20"),
-            Category::Syntax | Category::Io => format!("no JSON for the list of {list} ({e}): {}", excerpt(body)),
+            Category::Eof => format!("truncated JSON in the list of {list} ({} bytes)", body.len()),
+            Category::Data => format!("unexpected format in the list of {list} ({e}); this agent was tested with MediaMTX 1.20"),
+            Category::Syntax | Category::Io => format!("invalid JSON in the list of {list} ({e}): {}", excerpt(body)),
         })
     })
 }
 
-/// Fields as of v1.20.1; `ready`, `readyTime`, `bytesReceived` and `bytesSent` are their names before.
+/// A path as listed by v1.20.1. `ready`, `readyTime`, `bytesReceived` and `bytesSent` are the field names in older
+/// versions.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawPath<'a> {
@@ -218,12 +221,13 @@ struct RawPath<'a> {
     available_time: Option<Cow<'a, str>>,
     #[serde(borrow)]
     ready_time: Option<Cow<'a, str>>,
-    /// With `alwaysAvailable` a path has a picture of its own while its camera is away: then it is available and offline.
+    /// With `alwaysAvailable`, a path serves a placeholder video while its camera is disconnected. It is then available
+    /// but not online.
     online: Option<bool>,
     #[serde(borrow)]
     online_time: Option<Cow<'a, str>>,
     source: Option<RawSource>,
-    /// Only counted, which takes no memory.
+    /// The readers are only counted, so they need no memory.
     readers: Option<Vec<IgnoredAny>>,
     inbound_bytes: Option<u64>,
     outbound_bytes: Option<u64>,
@@ -245,7 +249,7 @@ struct RawClient {
     created: String,
     #[serde(default)]
     query: String,
-    /// HLS sessions have none: they only read.
+/// Absent for HLS sessions, which can only read.
     state: Option<String>,
     #[serde(default)]
     path: String,
@@ -259,7 +263,7 @@ struct RawClient {
 #[serde(rename_all = "camelCase")]
 struct RawSession<'a> {
     id: String,
-    /// HLS sessions have none: they only read.
+    /// Absent for HLS sessions, which can only read.
     #[serde(borrow)]
     state: Option<Cow<'a, str>>,
     #[serde(default)]
@@ -272,10 +276,10 @@ struct RawSession<'a> {
     outbound_bytes: Option<u64>,
     bytes_received: Option<u64>,
     bytes_sent: Option<u64>,
-    /// RTSP.
+    /// Reported for RTSP sessions.
     #[serde(rename = "outboundRTPPacketsDiscarded")]
     packets_discarded: Option<u64>,
-    /// WebRTC counts whole frames.
+    /// Reported for WebRTC sessions, which count whole frames.
     #[serde(rename = "outboundFramesDiscarded")]
     frames_discarded: Option<u64>,
 }
@@ -284,7 +288,7 @@ struct RawSession<'a> {
 #[serde(default)]
 struct RawInfo {
     version: String,
-    /// When, in the zone of the server.
+    /// The server's start time, in its own time zone.
     started: String,
 }
 
@@ -292,7 +296,7 @@ struct RawInfo {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Configured {
     pub(super) name: String,
-    /// Agents write this and the next.
+    /// The agent uses this setting to mark its paths, and `range_start` to close paths.
     #[serde(rename = "rpiCameraTextOverlay", default)]
     mark: String,
     #[serde(rename = "rtspRangeStart", default)]
@@ -333,16 +337,16 @@ impl Configured {
     }
 }
 
-/// Whether a configured path is for streams of other names than its own.
+/// Whether a configured path is a regular expression or a catch-all.
 pub(super) fn is_of_any_name(path: &str) -> bool {
     path.starts_with('~') || matches!(path, "all" | "all_others")
 }
 
-/// A page, with what `item` makes of each of its items.
+/// Parses a page and converts each of its items with `item`.
 fn parse<'a, R: Deserialize<'a>, T>(body: &'a [u8], item: impl FnMut(R) -> serde_json::Result<T>) -> Parsed<T> {
-    // The text is checked as a whole, which takes less time than string by string.
+    // Validating UTF-8 once for the whole body is faster than validating each string.
     let text = std::str::from_utf8(body).map_err(<serde_json::Error as serde::de::Error>::custom)?;
-    // `items` may be `null` when there are none, as Go writes an empty slice.
+    // Go serializes an empty slice as `null`.
     let Page::<Option<Vec<R>>> { item_count, page_count, items } = serde_json::from_str(text)?;
     let items = items.unwrap_or_default().into_iter().map(item).collect::<Result<_, _>>()?;
     Ok(Page { item_count, page_count, items })
@@ -392,9 +396,9 @@ fn parse_sessions(protocol: Protocol, body: &[u8]) -> Parsed<SessionSample> {
     })
 }
 
-/// A figure that must be there, by one of its names.
+/// Returns the value of a required field that has a current and a deprecated name.
 fn said<T>(figure: Option<T>, name: &str, name_before: &str) -> serde_json::Result<T> {
-    figure.ok_or_else(|| serde::de::Error::custom(format!("neither `{name}` nor `{name_before}`")))
+    figure.ok_or_else(|| serde::de::Error::custom(format!("missing field `{name}` (formerly `{name_before}`)")))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A look at MediaMTX, again and again, at the pace that the node sets.
+//! The polling loop that samples MediaMTX. The node sets the pace, which is faster during a drain.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +11,20 @@ use tokio::time::MissedTickBehavior;
 
 use super::MediaMtx;
 
-/// A look during a drain.
+/// The poll interval during a drain.
 const BRISK_LOOK: Duration = Duration::from_millis(200);
-/// Between two looks: how many sessions there are.
+/// How often the session counts are checked between full polls.
 const GLANCE_EVERY: Duration = Duration::from_millis(250);
 
-/// For so many paths one regular look is left out: a look at a thousand takes a hundredth of a core's second.
+/// One regular poll is skipped for every this many paths. Polling a thousand paths takes 10 ms of CPU time.
 const MANY_PATHS: usize = 200;
 const LEFT_OUT_AT_MOST: usize = 2;
-/// Figures count for 10 s, so three looks have to fit into that.
+/// Metrics expire after 10 s, so three intervals must fit into that time.
 const SELDOM: Duration = Duration::from_secs(3);
 
-/// Looks until nobody takes what is seen. It wants a task of its own: a server that hangs holds nobody up. With `glances`,
-/// whoever comes or goes between two looks is seen at once: a fleet that sizes itself needs that, and whoever watches a camera that
-/// has just hung up.
+/// Polls MediaMTX until the receiver of `samples` is dropped. Run this in its own task, so that a hung server blocks
+/// nothing else. While `check_counts` returns true, a change in the session counts triggers an immediate poll.
+/// Autoscaling needs that, and so do the viewers of a camera that has just disconnected.
 pub async fn look_at_server(
     mediamtx: Arc<MediaMtx>,
     clock: Clock,
@@ -34,7 +34,7 @@ pub async fn look_at_server(
     looks: mpsc::Sender<Result<ServerSample, ServerProblem>>,
 ) {
     let mut starts = mediamtx.starts.subscribe();
-    // Somebody else may have looked before.
+    // Another caller may already have polled, so treat the server as newly started.
     starts.mark_changed();
     loop {
         let every = match *pace.borrow_and_update() {
@@ -43,7 +43,7 @@ pub async fn look_at_server(
         };
         let mut interval = tokio::time::interval(every);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // A session that has just been opened does not read yet: a moment later it does.
+        // Poll twice after a count change, because a new session takes a moment to start reading.
         let mut again = false;
         let mut left_out = 0;
         loop {
@@ -73,7 +73,7 @@ pub async fn look_at_server(
             if answers && starts.has_changed().unwrap_or(false) {
                 starts.mark_unchanged();
                 let mediamtx = Arc::clone(&mediamtx);
-                // Looks go on meanwhile.
+                // Restore the paths in a separate task, so that polling continues.
                 tokio::spawn(async move {
                     if let Err(ServerProblem::Away(_)) = mediamtx.put_paths_right().await {
                         mediamtx.starts.send_modify(|_| ());

@@ -1,4 +1,5 @@
-//! How open the server is, to whom and through what: what it says of itself, whoever wrote its file.
+//! Reads MediaMTX's global settings to determine whether it allows anonymous access and which TLS endpoints it offers.
+//! This uses the API, so it also works for a hand-written configuration.
 
 use std::collections::HashSet;
 
@@ -11,7 +12,7 @@ use super::certificate::CertificateProbe;
 use super::client::Client;
 use super::settings::FLEET_PEM;
 
-/// The keys that matter, as of v1.20.1.
+/// The relevant global settings, as named in v1.20.1.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Global {
@@ -47,7 +48,7 @@ struct Permission {
     action: String,
 }
 
-/// As far as the global settings say it; `None`: they cannot be read.
+/// Returns the facts that follow from the global settings, or `None` if those cannot be read.
 pub(super) async fn read(client: &mut Client, probe: &mut CertificateProbe) -> Option<OwnFile> {
     let global: Global = serde_json::from_slice(client.get("/v3/config/global/get").await.ok()??).ok()?;
     let for_players = [&global.hls_server_cert, &global.webrtc_server_cert, &global.rtmp_server_cert];
@@ -88,14 +89,16 @@ impl Global {
         self.tls_port().filter(|_| self.rtsp_encryption == "strict")
     }
 
-    /// By its file, which it follows: a handshake would stand in its log each time.
+    /// Returns the RTSPS port and certificate fingerprint. The fingerprint comes from the certificate file, which
+    /// MediaMTX reloads, because a test handshake would appear in its log every time.
     async fn rtsps(&self) -> Option<Rtsps> {
         let port = self.tls_port()?;
         let pem = pem_of(tokio::fs::read(&self.rtsp_server_cert).await.ok()?);
         Some(Rtsps { port, fingerprint: mtxfleet_tls::fingerprints(&pem).next()? })
     }
 
-    /// Beside a login server, or tokens, its users count for nothing.
+    /// Whether the fleet's user is missing from the internal users. That list is irrelevant with HTTP or JWT
+    /// authentication.
     fn lacks_fleet(&self) -> bool {
         self.auth_method == "internal" && !self.auth_internal_users.iter().flatten().any(|user| user.user == FLEET_USER)
     }

@@ -1,8 +1,8 @@
-//! Many paths of cameras in one change, by the file that the agent writes for MediaMTX.
+//! Changes many camera paths at once by rewriting MediaMTX's configuration file.
 //!
-//! For each path that its API adds, changes or deletes, MediaMTX makes the settings of *all* paths anew (`Conf.Validate` in
-//! `internal/conf/conf.go`, v1.20.1), one such change after another: 600 cameras keep a core busy for 20 s. From its file it
-//! reads them in one go. What this leaves undone, the API does.
+//! For each path that is added, changed or deleted through the API, MediaMTX revalidates *all* paths (`Conf.Validate`
+//! in `internal/conf/conf.go`, v1.20.1). Adding 600 cameras that way keeps a core busy for 20 s, whereas a file is
+//! loaded in one pass. Any changes that remain afterwards are made through the API.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -19,40 +19,41 @@ use super::pulls::{MARK, MARK_KEY, camera_path, said_of};
 use super::{MediaMtx, ServerProblem, listing};
 use crate::file::{HEARS_AGAIN, accepts, replace_anew};
 
-/// Paths that are changed, times those that there are: each takes some 0.1 ms. From half a second on the file is quicker, which
-/// another MediaMTX tries first.
+/// The cost above which rewriting the file is faster than the API. Cost is changed paths times total paths, and one
+/// unit takes about 0.1 ms. This threshold, half a second, allows for validating the file with a second MediaMTX.
 const QUICK: usize = 5_000;
 
-/// From some seconds on it is said that there is a quicker way.
+/// The cost, equal to several seconds, above which a warning recommends setting `mediamtx.file`.
 const LONG: usize = 10 * QUICK;
 
-/// All that the path of a camera is given, [`MARK_KEY`] beside: see `Camera::path_settings`.
+/// All settings of a camera's path other than [`MARK_KEY`]. See `Camera::path_settings`.
 const SETTINGS: [&str; 6] =
     ["source", "sourceOnDemand", "rtspTransport", "sourceFingerprint", "useAbsoluteTimestamp", "record"];
 
-/// MediaMTX begins to read 10 ms after the change; a busy machine takes longer.
+/// MediaMTX starts reloading 10 ms after a change, but takes longer on a busy machine.
 const READS_WITHIN: Duration = Duration::from_secs(5);
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// Every path of MediaMTX's configuration, with its [`MARK_KEY`].
+/// Maps every configured path to its value of [`MARK_KEY`].
 pub(super) type Marks = HashMap<String, String>;
 
 #[derive(Debug)]
 pub struct PathsByFile {
     file: PathBuf,
-    /// A MediaMTX that tries the file.
+    /// The MediaMTX executable that validates the file.
     program: String,
-    /// The last text that did not help: it would not the next time.
+    /// The last file content that failed, so that it is not tried again.
     in_vain: Option<String>,
 }
 
 impl PathsByFile {
-    /// `file` is MediaMTX's, and the agent writes it.
+    /// `file` is MediaMTX's configuration file, which the agent manages.
     pub const fn new(file: PathBuf, program: String) -> Self {
         Self { file, program, in_vain: None }
     }
 
-    /// Has the paths of cameras as ordered, where that is the quicker way; what MediaMTX has then. `None`: nothing was changed.
+    /// Applies the requested camera paths through the file, if that is faster than the API. Returns MediaMTX's
+    /// resulting paths, or `None` if nothing was changed.
     pub(super) async fn bring_about(
         &mut self,
         mediamtx: &MediaMtx,
@@ -70,32 +71,33 @@ impl PathsByFile {
             }
             let done = self.write(mediamtx, orders, &text).await;
             self.in_vain = done.is_err().then_some(text);
-            done.inspect(|_| tracing::info!(changes, "paths of pulled cameras were changed by MediaMTX's file"))
+            done.inspect(|_| tracing::info!(changes, "updated the paths of pulled cameras through MediaMTX's configuration file"))
                 .map(Some)
         };
         done.await.unwrap_or_else(|error: anyhow::Error| {
             let why = format!("{error:#}");
-            tracing::warn!(changes, why, "the paths of pulled cameras are changed one by one, which takes long");
+            tracing::warn!(changes, why, "cannot use the configuration file, updating the paths of pulled cameras one at a time, which is slow");
             None
         })
     }
 
-    /// The file as it is, with these cameras in the place of those in it.
+    /// Returns the current file with its cameras replaced by the requested ones.
     async fn text(&self, mediamtx: &MediaMtx, orders: &PullOrders, present: &Marks) -> anyhow::Result<String> {
-        let old = tokio::fs::read_to_string(&self.file).await.context("its file cannot be read")?;
-        ensure!(Document::is_rendered(&old), "its file was written by hand");
+        let old = tokio::fs::read_to_string(&self.file).await.context("cannot read MediaMTX's configuration file")?;
+        ensure!(Document::is_rendered(&old), "MediaMTX's configuration file was not generated by mtxfleet");
         let mut document = Document::parse(&old).map_err(anyhow::Error::msg)?.without_marked(MARK_KEY, MARK);
-        // Reading its file, MediaMTX forgets what it was told by its API. What it was to forget, in a drain, it is told again.
+        // A reload discards all changes made through the API, so every other path must be in the file. Paths that a
+        // drain has removed come back, and are removed again.
         let others: BTreeSet<&str> =
             present.iter().filter(|(_, mark)| !mark.starts_with(MARK)).map(|(name, _)| name.as_str()).collect();
         let in_file: BTreeSet<&str> = document.paths().collect();
         let lost: Vec<&&str> = others.difference(&in_file).collect();
         ensure!(
             lost.is_empty(),
-            "its file lacks paths that it has, and that are no cameras of the inventory: {lost:?}"
+            "MediaMTX has paths that are neither in its configuration file nor in the camera inventory: {lost:?}"
         );
-        // MediaMTX that is started again begins with those in the file. One that serves a single connection may be with
-        // another node then.
+        // A restarted MediaMTX connects to every camera in the file. Avoid adding single-connection cameras, because
+        // another node may be pulling them by then.
         let cameras =
             orders.pull.iter().filter(|camera| !camera.single_connection || is_ours(present, camera.name.as_str()));
         document.add_paths(cameras.map(|camera| camera_path(camera))).map_err(anyhow::Error::msg)?;
@@ -105,12 +107,12 @@ impl PathsByFile {
     }
 
     async fn write(&self, mediamtx: &MediaMtx, orders: &PullOrders, text: &str) -> anyhow::Result<Marks> {
-        // MediaMTX ends when it refuses its file.
+        // Validate first, because MediaMTX exits if its file is invalid.
         accepts(&self.program, text).await?;
         let deaf = Arc::clone(&mediamtx.deaf).lock_owned().await;
         let (file, text) = (self.file.clone(), text.to_owned());
-        // Also where the API has changed what was read from this very text.
-        tokio::task::spawn_blocking(move || replace_anew(&file, &text)).await?.context("its file cannot be written")?;
+        // Force a reload even if the content is unchanged, because the API may have changed the paths since.
+        tokio::task::spawn_blocking(move || replace_anew(&file, &text)).await?.context("cannot write MediaMTX's configuration file")?;
         tokio::spawn(async move {
             tokio::time::sleep(HEARS_AGAIN).await;
             drop(deaf);
@@ -125,16 +127,16 @@ impl PathsByFile {
             }
         };
         let has_read = tokio::time::timeout(READS_WITHIN, has_read).await;
-        Ok(has_read.with_context(|| format!("it has not read its file within {READS_WITHIN:?}"))??)
+        Ok(has_read.with_context(|| format!("MediaMTX did not reload its configuration file within {READS_WITHIN:?}"))??)
     }
 }
 
 impl MediaMtx {
-    /// Those of these cameras that it has, as it has them: it may have been told of them by its API alone. It closes none that a new
-    /// file has so.
+    /// Returns the current path settings of those `cameras` that MediaMTX has. They may have been added only through
+    /// the API. Writing the same settings to a new file keeps their paths open.
     ///
     /// # Errors
-    /// As [`Self::sample`].
+    /// The same as for [`Self::sample`].
     pub async fn kept(&self, cameras: &BTreeSet<StreamName>) -> Result<Vec<(String, String)>, ServerProblem> {
         if cameras.is_empty() {
             return Ok(Vec::new());
@@ -154,16 +156,16 @@ impl MediaMtx {
 }
 
 fn is_quicker(orders: &PullOrders, present: &Marks) -> bool {
-    // A single change is not worth a trial, however many paths there are.
+    // A single change never justifies validating a new file, however many paths there are.
     changes(orders, present) > 1 && work(orders, present) >= QUICK
 }
 
-/// Whether it takes MediaMTX long to change them one by one.
+/// Whether applying the changes through the API would be slow.
 pub(super) fn takes_long(orders: &PullOrders, present: &Marks) -> bool {
     work(orders, present) >= LONG
 }
 
-/// Settings of paths that MediaMTX makes anew when they are changed one by one.
+/// Estimates how many path validations MediaMTX would perform if the changes were made through the API.
 fn work(orders: &PullOrders, present: &Marks) -> usize {
     changes(orders, present) * usize::midpoint(present.len(), orders.pull.len())
 }
@@ -172,14 +174,14 @@ fn is_ours(present: &Marks, name: &str) -> bool {
     present.get(name).is_some_and(|mark| mark.starts_with(MARK))
 }
 
-/// How many paths the file would add, change or take away.
+/// Returns the number of paths that the new file would add, change or remove.
 fn changes(orders: &PullOrders, present: &Marks) -> usize {
     let pulled = orders.pull.iter().map(|camera| &camera.name);
     let wanted: BTreeSet<&str> = pulled.chain(&orders.keep).map(StreamName::as_str).collect();
     let gone = present.keys().filter(|name| is_ours(present, name) && !wanted.contains(name.as_str())).count();
     let come = orders.pull.iter().filter(|camera| match present.get(camera.name.as_str()) {
         None => !camera.single_connection,
-        // A path of the operator's own stays.
+        // The operator's own paths are never changed.
         Some(mark) => said_of(mark).is_some_and(|(hash, _)| hash != camera.hash),
     });
     gone + come.count()
@@ -196,7 +198,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_camera_whose_entry_is_wrong_stays_as_it_is_and_slows_no_other_down() {
-        let what = "many cameras beside one whose entry is wrong, on the real MediaMTX";
+        let what = "many cameras and one invalid inventory entry, on the real MediaMTX";
         let Some(server) = RealServer::start(what, "paths:\n  all_others:\n").await else { return };
         let api = format!("http://{}", server.api).parse().expect("a URL");
         let settings = MediaMtxSettings { api, credentials: None, timeout: Duration::from_secs(10) };
@@ -209,22 +211,22 @@ mod tests {
         let inventory = Inventory::parse(&inventory, "cameras.toml", &ClusterKey::new([7; 32])).expect("valid");
         let mut pull: Vec<_> = inventory.cameras.into_values().collect();
         let wrong = pull.remove(0);
-        // It came alone, and is not in the file.
+        // This camera was added through the API, so it is not in the file.
         let (name, settings) = camera_path(&wrong);
-        mediamtx.put_path("add", &wrong.name, &settings).await.expect("answered");
-        wait_for("it to be listed", async || mediamtx.marks().await.is_ok_and(|paths| paths.contains_key(&name))).await;
+        mediamtx.put_path("add", &wrong.name, &settings).await.expect("a response");
+        wait_for("the path to be listed", async || mediamtx.marks().await.is_ok_and(|paths| paths.contains_key(&name))).await;
 
-        let present = mediamtx.marks().await.expect("answered");
+        let present = mediamtx.marks().await.expect("a response");
         let orders = PullOrders { pull, keep: [wrong.name.clone()].into(), ..PullOrders::default() };
         assert!(is_quicker(&orders, &present));
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("create a temporary directory");
         let file = folder.path().join("mediamtx.yml");
         std::fs::write(&file, "# Ingestion node of mtxfleet, rendered\npaths:\n  all_others:\n").expect("written");
         let text = PathsByFile::new(file, String::new()).text(&mediamtx, &orders, &present).await.expect("a file");
         let cameras = Document::parse(&text).expect("valid").marked(MARK_KEY, MARK);
         assert_eq!(cameras.len(), 200);
-        let (_, kept) = cameras.iter().find(|(camera, _)| *camera == name).expect("it is in the file");
+        let (_, kept) = cameras.iter().find(|(camera, _)| *camera == name).expect("the camera should be in the file");
         let [kept, before] = [kept, &settings].map(|text| Document::parse(text).expect("valid"));
-        assert!(kept.has_settings_of(&before), "MediaMTX would close it: {kept} and not {before}");
+        assert!(kept.has_settings_of(&before), "MediaMTX would close the path, because {kept} differs from {before}");
     }
 }

@@ -1,15 +1,15 @@
-//! Pulled cameras as paths of MediaMTX: added by its API, put back when it has restarted, deleted when they are another
-//! node's.
+//! Keeps MediaMTX's paths in line with the cameras that this node should pull. Paths are added through the API,
+//! restored after MediaMTX restarts, and deleted when a camera moves to another node.
 //!
-//! Paths added by API live as long as the server does, so what tells ours from the operator's lives in them: each carries
-//! [`MARK_KEY`], a setting of a source of another kind that MediaMTX keeps and does not use, with the hash of what the
-//! inventory said, and another one of that without the login. So the agent knows its own after any restart of either.
-//! **Nothing here touches a path without the mark.**
+//! The agent marks its paths with [`MARK_KEY`], a setting for a different source type that MediaMTX stores but ignores.
+//! The mark contains a hash of the inventory entry, and a second hash that excludes the credentials. The agent can
+//! therefore recognize its paths after either process restarts. **Paths without the mark are never changed.**
 //!
-//! Many at once are changed by [the file](PathsByFile) where the agent writes it: the API takes a time that grows with the square of
-//! its paths (600 cameras on 2 cores, timed once by hand: 136 s, against 3.1 s).
+//! If the agent manages MediaMTX's file, large changes go through [the file](PathsByFile), because the API's cost is
+//! quadratic in the number of paths. In one measurement with 600 cameras on 2 cores, the API took 136 s and the file
+//! 3.1 s.
 //!
-//! MediaMTX connects to the cameras by itself, tries unreachable ones again every 5 s, each apart from the others.
+//! MediaMTX itself connects to the cameras, and retries each unreachable one every 5 s.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once};
@@ -27,22 +27,23 @@ use crate::camera;
 use crate::file::without_addresses;
 pub use mtxfleet_node::inventory::MARK_KEY;
 
-/// What each such path has there begins so.
+/// The prefix of the mark on every camera path.
 pub const MARK: &str = "mtxfleet camera ";
 
-/// What failed is tried again after this long.
+/// The delay before retrying after a failure.
 const TRY_AGAIN: Duration = Duration::from_secs(1);
 
-/// Whether a path is still in a camera's way is looked at so often: until somebody renames it, that may be for good.
+/// How often to check whether an operator's path still has a camera's name. Such a conflict lasts until one of them is
+/// renamed.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
-/// Longer than MediaMTX takes to list a change that it has answered.
+/// How long to wait for an acknowledged change to appear in MediaMTX's lists.
 const LISTED_WITHIN: Duration = Duration::from_secs(2);
 
-/// The node has so long to keep a camera that it did not know to be here, and to lead its readers over.
+/// When an unexpected camera path is found, the node has this long to decide to keep it while its readers move.
 const DECIDED_WITHIN: Duration = Duration::from_secs(3);
 
-/// Takes orders, which a task of its own carries out. Dropping it ends the task, and leaves the paths as they are.
+/// A handle to the task that reconciles camera paths. Dropping it stops the task and leaves the paths unchanged.
 #[derive(Debug)]
 pub struct Pulls {
     orders: watch::Sender<Option<PullOrders>>,
@@ -50,8 +51,8 @@ pub struct Pulls {
 }
 
 impl Pulls {
-    /// Looks at MediaMTX until it answers, and says what is there; touches nothing before the first orders. `by_file`: where
-    /// the agent writes MediaMTX's file.
+    /// Starts the task. It reports MediaMTX's camera paths once MediaMTX responds, and changes nothing until a desired
+    /// state is set. Pass `by_file` if the agent manages MediaMTX's configuration file.
     pub fn start(mediamtx: Arc<MediaMtx>, by_file: Option<PathsByFile>) -> (Self, mpsc::Receiver<Event>) {
         let (orders, wanted) = watch::channel(None);
         let (events, seen) = mpsc::channel(4);
@@ -59,37 +60,37 @@ impl Pulls {
         (Self { orders, events }, seen)
     }
 
-    /// The whole wish, in the place of the one before.
+    /// Replaces the desired set of cameras.
     pub fn order(&self, orders: PullOrders) {
         self.orders.send_replace(Some(orders));
     }
 
-    /// What is ordered, as it changes.
+    /// Subscribes to changes of the desired state.
     pub fn orders(&self) -> watch::Receiver<Option<PullOrders>> {
         self.orders.subscribe()
     }
 
-    /// Compares again: MediaMTX was seen without a path that it should have.
+    /// Triggers another reconciliation. Call this when an expected path is missing from MediaMTX.
     pub fn check(&self) {
         self.orders.send_modify(|_| {});
     }
 
-    /// Asks a camera why it delivers nothing.
+    /// Probes a camera after the given delay, to find out why it sends no data.
     pub fn ask(&self, camera: Arc<Camera>, after: Duration) {
         let events = self.events.clone();
         tokio::spawn(async move {
             tokio::time::sleep(after).await;
             let answer = camera::ask(&camera).await;
-            let said = answer.map_or_else(|fault| fault.to_string(), |()| "it answers as it should".to_owned());
-            // Again and again while it is away: the node announces why.
-            tracing::debug!(stream = %camera.name, said, "a camera was asked in MediaMTX's place");
+            let said = answer.map_or_else(|fault| fault.to_string(), |()| "the camera responds normally".to_owned());
+            // Log at debug level, because this repeats while the camera is down and the node reports the reason itself.
+            tracing::debug!(stream = %camera.name, said, "probed camera");
             let (stream, hash) = (camera.name.clone(), camera.hash.clone());
             let _ = events.send(Event::CameraAsked { stream, hash, answer }).await;
         });
     }
 }
 
-/// Name and settings of a pulled camera's path, a JSON object.
+/// Returns the name of a pulled camera's path, and its settings as a JSON object.
 pub fn camera_path(camera: &Camera) -> (String, String) {
     (camera.name.to_string(), camera.path_settings(&format!("{MARK}{} {}", camera.hash, camera.rest)).to_string())
 }
@@ -102,10 +103,10 @@ async fn carry_out(
 ) {
     let mut complained = false;
     let mut refused = BTreeMap::new();
-    // Cameras here that the node was told of.
+    // The camera paths that have been reported to the node.
     let mut known = BTreeSet::new();
-    // A MediaMTX that was started again has the cameras of the time when its file was written, and another node may have some of
-    // them by now.
+    // Reconcile after every restart of MediaMTX, because it restores the cameras in its file, and some may have moved
+    // to other nodes since.
     let (mut starts, mut marks) = (mediamtx.starts.subscribe(), mediamtx.marks.subscribe());
     loop {
         starts.mark_unchanged();
@@ -113,7 +114,8 @@ async fn carry_out(
         let orders = wanted.borrow_and_update().clone();
         let done = {
             let _no_other_change = mediamtx.configuring.lock().await;
-            // Hundreds of paths can take many seconds, for which a drain does not wait.
+            // Changing hundreds of paths can take many seconds, so stop early if the desired state changes, as in a
+            // drain.
             let is_old = || wanted.has_changed().unwrap_or(false) && *wanted.borrow() != orders;
             mediamtx.reconcile(orders.as_ref(), by_file.as_mut(), &known, is_old).await
         };
@@ -121,9 +123,9 @@ async fn carry_out(
             Ok(None) => continue,
             Ok(Some(report)) => {
                 complained = false;
-                // Tried every second, and said once.
+                // The path is retried every second, but each error is logged only once.
                 for (stream, why) in report.refused.iter().filter(|(stream, why)| refused.get(*stream) != Some(*why)) {
-                    tracing::warn!(%stream, why, "MediaMTX refuses a camera's path; it is tried again");
+                    tracing::warn!(%stream, why, "MediaMTX rejected a camera's path, will retry");
                 }
                 refused.clone_from(&report.refused);
                 let has_news = orders.is_some() && !report.unordered.is_empty();
@@ -136,7 +138,7 @@ async fn carry_out(
             }
             Err(error) => {
                 if !std::mem::replace(&mut complained, true) {
-                    tracing::warn!(%error, "the paths of pulled cameras cannot be compared; trying on");
+                    tracing::warn!(%error, "cannot reconcile the paths of pulled cameras, will retry");
                 }
                 Some(TRY_AGAIN)
             }
@@ -150,7 +152,8 @@ async fn carry_out(
     }
 }
 
-/// After how long to compare again, though nothing else is ordered; `None`: when its paths are others.
+/// Returns the delay before the next reconciliation if nothing changes, or `None` to wait until MediaMTX's paths
+/// change.
 fn compare_again(report: &PullsReport) -> Option<Duration> {
     match (report.refused.is_empty(), report.in_the_way.is_empty()) {
         (false, _) => Some(TRY_AGAIN),
@@ -162,7 +165,7 @@ fn compare_again(report: &PullsReport) -> Option<Duration> {
 impl MediaMtx {
     pub(super) async fn marks(&self) -> Result<Marks, ServerProblem> {
         let marks = listing::marks(self.configured().await?);
-        // No news to whoever compares.
+        // Update without notifying, because the reconciler is the caller and already has these paths.
         self.marks.send_if_modified(|known| {
             known.clone_from(&marks);
             false
@@ -170,8 +173,9 @@ impl MediaMtx {
         Ok(marks)
     }
 
-    /// One comparison, and what it takes. Each exchange has its own time limit: hundreds of paths take seconds. `None`: these
-    /// orders were old before all was done. `known`: what the orders were made of. Nothing else is deleted.
+    /// Compares MediaMTX's paths with the desired state and applies the differences. Only paths in `known`, which the
+    /// node has already been told about, are deleted. Returns `None` if the desired state changed before the work was
+    /// done. There is no overall timeout, because hundreds of paths take seconds.
     async fn reconcile(
         &self,
         orders: Option<&PullOrders>,
@@ -189,7 +193,8 @@ impl MediaMtx {
                 SAID.call_once(|| {
                     tracing::warn!(
                         cameras = orders.pull.len(),
-                        "MediaMTX takes long for so many cameras one by one; where mediamtx.file is set it takes them all at once"
+                        "adding this many cameras one at a time is slow, set mediamtx.file so that MediaMTX \
+                         can load them all at once"
                     );
                 });
             }
@@ -214,7 +219,7 @@ impl MediaMtx {
                 return Ok(None);
             }
             self.delete_path(name).await?;
-            tracing::info!(stream = %name, "a camera is not pulled here any more");
+            tracing::info!(stream = %name, "stopped pulling camera");
             report.ours.remove(name);
         }
         for camera in &orders.pull {
@@ -232,11 +237,11 @@ impl MediaMtx {
             }
             match self.put_path(verb, &camera.name, &camera_path(camera).1).await.map_err(without_urls) {
                 Ok(true) => {
-                    tracing::info!(stream = %camera.name, "a camera is pulled here");
+                    tracing::info!(stream = %camera.name, "started pulling camera");
                     report.ours.insert(camera.name.clone());
                     report.hashes.insert(camera.name.clone(), (camera.hash.clone(), camera.rest.clone()));
                 }
-                Ok(false) => _ = report.refused.insert(camera.name.clone(), "404: the path went meanwhile".to_owned()),
+                Ok(false) => _ = report.refused.insert(camera.name.clone(), "404: the path was deleted concurrently".to_owned()),
                 Err(ServerProblem::Odd(why)) => _ = report.refused.insert(camera.name.clone(), why),
                 Err(away) => return Err(away),
             }
@@ -247,8 +252,8 @@ impl MediaMtx {
         Ok(Some(report))
     }
 
-    /// MediaMTX answers a change before its lists have it. Whoever compared again at once would add a path twice, or take one
-    /// that is gone for an old one.
+    /// Waits until MediaMTX's lists reflect the changes, which happens after it has acknowledged them. Reconciling
+    /// again too early would add a path twice or treat a deleted path as present.
     async fn wait_until_listed(&self, ours: &BTreeSet<StreamName>) -> Result<(), ServerProblem> {
         let listed = async {
             while !hashes(&self.marks().await?).keys().eq(ours) {
@@ -256,24 +261,24 @@ impl MediaMtx {
             }
             Ok(())
         };
-        // It may be started again meanwhile, with other paths.
+        // A timeout is not an error, because MediaMTX may have restarted with different paths.
         tokio::time::timeout(LISTED_WITHIN, listed).await.unwrap_or(Ok(()))
     }
 }
 
-/// The two hashes of a mark of ours. Agents of before wrote only the first.
+/// Extracts the two hashes from a mark. Older agents wrote only the first.
 pub(super) fn said_of(mark: &str) -> Option<(&str, Option<&str>)> {
     let said = mark.strip_prefix(MARK)?;
     Some(said.split_once(' ').map_or((said, None), |(hash, rest)| (hash, Some(rest))))
 }
 
-/// The paths that carry our mark, with the hashes in it.
+/// Returns the marked paths with their hashes.
 fn hashes(present: &Marks) -> BTreeMap<StreamName, (&str, Option<&str>)> {
     let ours = present.iter().filter_map(|(name, mark)| Some((StreamName::new(name.as_str()).ok()?, said_of(mark)?)));
     ours.collect()
 }
 
-/// Whether there are cameras that nobody ordered here, and that the node has not heard of yet.
+/// Whether MediaMTX has camera paths that are not desired and have not been reported to the node yet.
 fn has_unordered(present: &Marks, orders: &PullOrders, known: &BTreeSet<StreamName>) -> bool {
     let ordered = |name: &str| orders.pull.iter().any(|camera| camera.name.as_str() == name);
     let is_told =
@@ -308,7 +313,7 @@ mod tests {
 
     #[tokio::test]
     async fn cameras_that_another_node_has_go_soon_when_a_start_brings_them_back_or_anything_else() {
-        let Some(mut server) = RealServer::start("a MediaMTX that is started again", "paths:\n  own:\n").await else {
+        let Some(mut server) = RealServer::start("a restart of MediaMTX", "paths:\n  own:\n").await else {
             return;
         };
         let (agents, other) = (Arc::new(mediamtx(&server)), mediamtx(&server));
@@ -320,7 +325,7 @@ mod tests {
         let (pulls, mut events) = Pulls::start(Arc::clone(&agents), None);
         pulls.order(PullOrders::default());
         tokio::spawn(async move { while events.recv().await.is_some() {} });
-        wait_for("a first look", async || *agents.starts.borrow() > 0).await;
+        wait_for("the first poll", async || *agents.starts.borrow() > 0).await;
         let comes_and_goes = async || {
             for is_there in [true, false] {
                 while !other.marks().await.is_ok_and(|paths| paths.contains_key("old") == is_there) {
@@ -331,11 +336,11 @@ mod tests {
         let soon = Duration::from_secs(40);
 
         server.start_again(&old_file()).await;
-        tokio::time::timeout(soon, comes_and_goes()).await.expect("it is not pulled for long");
+        tokio::time::timeout(soon, comes_and_goes()).await.expect("the path should be removed after a restart");
         let old = serde_json::json!({"source": "rtsp://127.0.0.1:1/a", MARK_KEY: format!("{MARK}abc")}).to_string();
-        other.put_path("add", &StreamName::new("old").expect("valid"), &old).await.expect("it is added");
-        tokio::time::timeout(soon, comes_and_goes()).await.expect("nor without a start");
-        assert!(other.marks().await.expect("it answers").contains_key("own"));
+        other.put_path("add", &StreamName::new("old").expect("valid"), &old).await.expect("add the path");
+        tokio::time::timeout(soon, comes_and_goes()).await.expect("the path should be removed without a restart too");
+        assert!(other.marks().await.expect("list the paths").contains_key("own"));
     }
 
     #[tokio::test]

@@ -1,5 +1,5 @@
-//! Files of recordings: what one says of itself; and those that are in an archive, too, which MediaMTX deletes when its agent says
-//! so.
+//! Helpers for recording files: reading a segment's header, and asking MediaMTX to delete segments that have been
+//! archived.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,22 +15,23 @@ use super::client::Client;
 use super::listing::{self, is_of_any_name};
 use super::{MediaMtx, ServerProblem};
 
-/// `recordDeleteAfter` where there is an archive: so long its storage may be away. It is no round number, by which an agent tells it from
-/// one that an operator chose, and then deletes nothing.
+/// The value of `recordDeleteAfter` when an archive is configured, which is also the longest storage outage that loses
+/// nothing. It is deliberately not a round number, so that the agent can distinguish it from an operator's value. The
+/// agent deletes nothing from paths with any other value.
 pub const KEPT_AT_MOST: Duration = Duration::from_secs(24 * 3_600 + 300);
-/// As MediaMTX 1.20.1 says it.
+/// `MAX_RETENTION` as MediaMTX 1.20.1 formats it.
 const SAID: &str = "1d5m0s";
 
-/// Most descriptions are shorter.
+/// The size of the first read. Most segment headers fit into it.
 const SHORT_HEAD: u64 = 4 << 10;
 
-/// By the names of configured paths, whether agents delete what they record.
+/// For each configured path, whether the agent may delete its recordings.
 #[derive(Debug, Clone, Default)]
 pub struct Deletable(BTreeMap<String, bool>);
 
 impl Deletable {
-    /// A path of the stream's own name comes first, as for MediaMTX. Which of several regular expressions fits is not worked out: all
-    /// have to allow it.
+    /// Whether the agent may delete this stream's recordings. As in MediaMTX, a path with the exact name takes
+    /// precedence. Regular expressions are not evaluated, so all of them must allow deletion.
     pub fn has(&self, stream: &StreamName) -> bool {
         let mut general =
             self.0.iter().filter(|(name, _)| is_of_any_name(name)).map(|(_, is_ours)| *is_ours).peekable();
@@ -39,7 +40,7 @@ impl Deletable {
     }
 }
 
-/// What a file says it is, and the bytes before its first fragment.
+/// Reads a segment file's header, and returns it with the bytes before the first fragment.
 pub fn head(path: &Path) -> io::Result<Option<(Head, Vec<u8>)>> {
     let (mut file, mut bytes) = (File::open(path)?, Vec::new());
     for most in [SHORT_HEAD, LONGEST_HEAD as u64 - SHORT_HEAD] {
@@ -53,26 +54,28 @@ pub fn head(path: &Path) -> io::Result<Option<(Head, Vec<u8>)>> {
 }
 
 impl MediaMtx {
+    /// Returns the paths whose recordings the agent may delete.
+    ///
     /// # Errors
-    /// As [`MediaMtx::sample`].
+    /// The same as for [`MediaMtx::sample`].
     pub async fn deletable(&self) -> Result<Deletable, ServerProblem> {
         let paths = self.act(async |client: &mut Client| listing::configured(client).await).await?.unwrap_or_default();
         Ok(Deletable(paths.into_iter().map(|path| (path.name, path.record_delete_after == SAID)).collect()))
     }
 
-    /// `file`: its name, as rendered configurations have MediaMTX name them.
+    /// Deletes a segment. `file` is its file name, in the format that rendered configurations use.
     ///
     /// # Errors
-    /// As [`MediaMtx::sample`]; also for one that is gone already.
+    /// The same as for [`MediaMtx::sample`]. Also fails if the segment no longer exists.
     pub async fn delete_recorded(&self, stream: &StreamName, file: &str) -> Result<(), ServerProblem> {
-        let start = start_of(file).ok_or_else(|| ServerProblem::Odd(format!("{file} is no name of a recording")))?;
+        let start = start_of(file).ok_or_else(|| ServerProblem::Odd(format!("{file} is not the name of a recording")))?;
         let path = format!("/v3/recordings/deletesegment?path={stream}&start={start}");
         self.ask(Method::DELETE, path, "").await.map(drop)
     }
 }
 
-/// From `2026-10-25_02-59-30-123456.mp4` to `2026-10-25T02:59:30.123456Z`. MediaMTX makes the name of the same figures again, whatever
-/// time zone it has.
+/// Converts `2026-10-25_02-59-30-123456.mp4` to `2026-10-25T02:59:30.123456Z`. MediaMTX formats the same digits back
+/// into the file name, regardless of its time zone.
 fn start_of(file: &str) -> Option<String> {
     let (date, time) = file.strip_suffix(".mp4")?.split_once('_')?;
     let [hour, minute, second, micros] = time.split('-').collect::<Vec<_>>().try_into().ok()?;

@@ -1,8 +1,7 @@
-//! Paths that MediaMTX must not have for now: cameras that another node pulls. Each is put back as it was, once it is
-//! not on the list any more.
+//! Temporarily removes paths from MediaMTX while another node pulls their cameras, and restores them afterwards.
 //!
-//! What a path was configured with is on disk (`paths.json`) before it is deleted: the agent that puts it back may be
-//! another one. MediaMTX that was restarted has the paths of its file again, and they are deleted once more.
+//! A path's configuration is saved to `paths.json` before the path is deleted, because the agent may restart before
+//! restoring it. If MediaMTX restarts and reloads the paths from its file, they are deleted again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,13 +14,13 @@ use mtxfleet_wire::StreamName;
 
 use super::{MediaMtx, ServerProblem, listing};
 
-/// What failed is tried again after this long.
+/// The delay before retrying after a failure.
 const TRY_AGAIN: Duration = Duration::from_secs(1);
 
-/// What each path that is gone was configured with, as MediaMTX said it.
+/// The JSON configuration of each removed path, as returned by MediaMTX.
 pub type Configurations = BTreeMap<StreamName, String>;
 
-/// Takes the list, which a task of its own carries out. Dropping it ends the task, and leaves the paths as they are.
+/// A handle to the task that removes and restores paths. Dropping it stops the task and leaves the paths unchanged.
 #[derive(Debug)]
 pub struct RemovedPaths {
     wanted: watch::Sender<Option<Wanted>>,
@@ -30,12 +29,12 @@ pub struct RemovedPaths {
 #[derive(Debug, Clone, Default)]
 struct Wanted {
     streams: BTreeSet<StreamName>,
-    /// How often it was said that one of them is there again.
+    /// The number of times that a recheck has been requested.
     checks: u64,
 }
 
 impl RemovedPaths {
-    /// `gone` is what the file holds. Nothing is touched before the first list.
+    /// Starts the task. `removed` is the content of `file`. Nothing is changed until the first call to `set`.
     pub fn start(mediamtx: Arc<MediaMtx>, file: StateFile<Configurations>, gone: Configurations) -> Self {
         let (wanted, list) = watch::channel(None);
         let paths = Paths { mediamtx, file, gone, done: BTreeSet::new(), checked: 0 };
@@ -43,12 +42,12 @@ impl RemovedPaths {
         Self { wanted }
     }
 
-    /// The whole list.
+    /// Replaces the list of paths that must be absent.
     pub fn set(&self, streams: Vec<StreamName>) {
         self.wanted.send_modify(|wanted| wanted.get_or_insert_default().streams = streams.into_iter().collect());
     }
 
-    /// Compares again: MediaMTX was seen with a path that it must not have.
+    /// Triggers a recheck. Call this when MediaMTX has a path that should be absent.
     pub fn check(&self) {
         self.wanted.send_modify(|wanted| {
             if let Some(wanted) = wanted {
@@ -62,9 +61,9 @@ struct Paths {
     mediamtx: Arc<MediaMtx>,
     file: StateFile<Configurations>,
     gone: Configurations,
-    /// Paths that were deleted, or were not there.
+    /// Paths that have been deleted or did not exist.
     done: BTreeSet<StreamName>,
-    /// The last check that was carried out.
+    /// The value of `Wanted::checks` at the last recheck.
     checked: u64,
 }
 
@@ -78,7 +77,7 @@ impl Paths {
                 None => None,
             };
             if let (Some(error), false) = (&failed, complained) {
-                tracing::warn!(%error, "paths that MediaMTX must not have for now cannot be changed; trying on");
+                tracing::warn!(%error, "cannot remove or restore MediaMTX paths, will retry");
             }
             complained = failed.is_some();
             let changed = match failed {
@@ -91,7 +90,7 @@ impl Paths {
         }
     }
 
-    /// One that fails holds no other up.
+    /// Removes and restores paths as needed. A failure on one path does not stop the others.
     async fn bring_about(&mut self, wanted: &Wanted) -> Result<(), ServerProblem> {
         if self.checked != wanted.checks {
             let present = listing::marks(self.mediamtx.configured().await?);
@@ -113,7 +112,7 @@ impl Paths {
         problem
     }
 
-    /// Takes a path out of MediaMTX's configuration, which closes it.
+    /// Removes a path from MediaMTX's configuration, which closes it.
     async fn remove(&mut self, stream: &StreamName) -> Result<(), ServerProblem> {
         if let Some(configuration) = self.mediamtx.configuration(stream).await? {
             self.gone.insert(stream.clone(), configuration);
@@ -125,16 +124,16 @@ impl Paths {
     }
 
     async fn put_back(&mut self, stream: &StreamName) -> Result<(), ServerProblem> {
-        // Not looked for before: MediaMTX may still show a path that it was just told to delete.
+        // Do not check for the path first, because MediaMTX may still list a path that was just deleted.
         match self.mediamtx.put_path("add", stream, &self.gone[stream]).await {
             Ok(_) => {}
-            // Somebody else may have put it there meanwhile.
+            // The path may have been added by something else in the meantime.
             Err(ServerProblem::Odd(_)) if self.mediamtx.configuration(stream).await?.is_some() => {}
             Err(problem) => return Err(problem),
         }
         self.gone.remove(stream);
         self.save(stream).await;
-        tracing::info!(%stream, "a camera is pulled here again");
+        tracing::info!(%stream, "resumed pulling camera");
         Ok(())
     }
 
@@ -143,8 +142,8 @@ impl Paths {
         if let Err(error) = self.file.save(gone).await {
             tracing::error!(
                 %stream, %error,
-                "what the path was configured with is not on disk; free space in node.state_dir, or restart MediaMTX \
-                 after the drain to have its own paths back"
+                "cannot save the path's configuration. Free up space in node.state_dir, or restart MediaMTX \
+                 after the drain to restore its paths"
             );
         }
     }

@@ -1,19 +1,20 @@
-//! Requests of RTSP 1.0 (RFC 2326) and their answers. What comes is read with patience: cameras write odd headers.
+//! A minimal RTSP 1.0 client (RFC 2326) for probes and warm readers. The response parser is lenient, because cameras
+//! send malformed headers.
 
 use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// Bytes of one answer, with the description of the stream.
+/// The size limit for one response, including its SDP.
 const LONGEST: usize = 64 * 1024;
 
-/// The `a=control` that names no track (RFC 2326 appendix C.1.1).
+/// The `a=control` value that refers to the whole stream (RFC 2326, appendix C.1.1).
 pub(crate) const WHOLE_STREAM: &str = "*";
 
 #[derive(Debug)]
 pub struct Connection<S> {
     pub stream: S,
-    /// Of the last request.
+    /// The `CSeq` of the last request.
     number: u32,
     buffer: Vec<u8>,
 }
@@ -29,7 +30,7 @@ pub struct Answer {
 pub enum Unanswered {
     #[error("the connection broke")]
     Broken(#[from] io::Error),
-    #[error("what came is no answer of RTSP")]
+    #[error("the response is not RTSP")]
     NotRtsp,
 }
 
@@ -38,7 +39,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Self { stream, number: 0, buffer: Vec::new() }
     }
 
-    /// Each of `headers` ends with a line break.
+    /// Sends a request. Every line in `headers` must end with CRLF.
     pub(crate) async fn send(&mut self, method: &str, url: &str, headers: &str) -> io::Result<()> {
         self.number = self.number.wrapping_add(1);
         let request =
@@ -46,10 +47,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.stream.write_all(request.as_bytes()).await
     }
 
-    /// Waits for the answer without a limit of its own.
+    /// Sends a request and waits for the response. The caller must apply a timeout.
     ///
     /// # Errors
-    /// [`Unanswered`]; the connection is of no use then.
+    /// Returns [`RequestError`], after which the connection must not be used again.
     pub async fn ask(&mut self, method: &str, url: &str, headers: &str) -> Result<Answer, Unanswered> {
         self.send(method, url, headers).await?;
         loop {
@@ -66,7 +67,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 }
 
 impl Answer {
-    /// The first answer in the buffer, and its length; `None` while it is not whole.
+    /// Parses the first response in the buffer and returns it with its length, or `None` if it is incomplete.
     pub(crate) fn parse(buffer: &[u8]) -> Result<Option<(Self, usize)>, Unanswered> {
         if buffer.iter().zip(b"RTSP/").any(|(came, expected)| came != expected) {
             return Err(Unanswered::NotRtsp);
@@ -93,13 +94,13 @@ impl Answer {
         self.headers(name).next()
     }
 
-    /// Without its parameters.
+    /// Returns the session ID without its parameters.
     pub(crate) fn session(&self) -> Option<&str> {
         self.header("Session")?.split(';').next().map(str::trim)
     }
 }
 
-/// Of the track with this `a=control` (RFC 2326 appendix C.1.1), in the stream at `base`.
+/// Resolves a track's `a=control` value against the stream's `base` URL (RFC 2326, appendix C.1.1).
 pub(crate) fn track_url(base: &str, control: &str) -> String {
     match control {
         "" | WHOLE_STREAM => base.to_owned(),

@@ -1,4 +1,4 @@
-//! `[mediamtx]`: the server beside this agent.
+//! Reads the `[mediamtx]` section of the agent's configuration, which describes the local MediaMTX server.
 
 mod file;
 
@@ -18,10 +18,10 @@ use self::file::server_file;
 pub use self::file::{FLEET_PEM, ServerFile};
 use super::{MediaMtx, MediaMtxSettings, SettingsError, Warmer, WarmerSettings};
 
-/// Streams that this node opens for draining neighbours, at most.
+/// The maximum number of streams that this node opens in advance for draining nodes.
 const WARM_AT_MOST: usize = 200;
 
-/// `[mediamtx]`.
+/// The parsed `[mediamtx]` section.
 #[derive(Debug, Clone)]
 pub struct MediaMtxSection {
     pub api: Url,
@@ -42,12 +42,12 @@ pub struct MediaMtxSection {
 }
 
 impl MediaMtxSection {
-    /// What looks at the server, and what keeps streams of it open. `fleet`: what members let each other in by.
+    /// Creates the API client and the stream warmer. `fleet` holds the credentials that nodes use with each other.
     ///
     /// # Errors
-    /// As [`MediaMtx::new`].
+    /// The same as for [`MediaMtx::new`].
     pub fn start(&self, node: &NodeId, fleet: &Credentials) -> Result<(Arc<MediaMtx>, Warmer), SettingsError> {
-        // An operator's own, or the fleet's: a server that asks for none takes any.
+        // Default to the fleet's credentials. A server without authentication ignores them.
         let credentials = Some(self.credentials.as_ref().unwrap_or(fleet).clone());
         let settings = MediaMtxSettings { api: self.api.clone(), credentials, timeout: self.timeout };
         let mediamtx = Arc::new(MediaMtx::new(settings)?);
@@ -61,86 +61,88 @@ impl MediaMtxSection {
         Ok((mediamtx, warmer))
     }
 
-    /// `host:port` at which other nodes and workers read, given `node.advertise`.
+    /// Returns the `host:port` at which other nodes and workers read streams, given `node.advertise`.
     pub fn advertised_rtsp(&self, advertise: &str) -> String {
         host_port(advertise, self.advertise_rtsp_port)
     }
 
-    /// The port that it listens on.
+    /// Returns the port on which MediaMTX listens for RTSP.
     pub fn rtsp_port(&self) -> u16 {
         port_of(&self.rtsp)
     }
 }
 
 pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
-    section.about("The server beside this agent.");
+    section.about("The MediaMTX server on this node.");
     let api =
-        section.key("api", "MediaMTX's control API.").text("http://127.0.0.1:9997", |text| match http_url(text)? {
+        section.key("api", "The URL of MediaMTX's control API.").text("http://127.0.0.1:9997", |text| match http_url(text)? {
             url if url.scheme() == "http" && url.username().is_empty() && url.password().is_none() => Ok(url),
-            _ => Err("must be plain http, without user and password: these are mediamtx.user and mediamtx.password"
+            _ => Err("must be a plain http URL without credentials: put those in mediamtx.user and mediamtx.password"
                 .to_owned()),
         });
-    let metrics = section.key("metrics", "Its metrics.").text("http://127.0.0.1:9998", http_url);
+    let metrics = section.key("metrics", "The URL of MediaMTX's metrics endpoint.").text("http://127.0.0.1:9998", http_url);
     let playback =
-        section.key("playback", "Its playback server, on ingestion nodes.").text("http://127.0.0.1:9996", http_url);
-    let rtsp = section.key("rtsp", "Where the agent itself reads from it.").text("127.0.0.1:8554", is_host_port);
+        section.key("playback", "The URL of MediaMTX's playback server, on ingestion nodes.").text("http://127.0.0.1:9996", http_url);
+    let rtsp = section.key("rtsp", "The address at which the agent reaches MediaMTX's RTSP server.").text("127.0.0.1:8554", is_host_port);
     let advertise_rtsp_port = section
-        .key("advertise_rtsp_port", "Port of its RTSP server as others reach it at `node.advertise`.")
+        .key("advertise_rtsp_port", "The RTSP port that other nodes and workers use at `node.advertise`.")
         .otherwise("port of `rtsp`")
         .integer(port_of(&rtsp).into(), 1..=65_535) as u16;
     let user = section
-        .key("user", "For its API, where a file of your own asks for another user than the fleet's.")
+        .key("user", "The user for MediaMTX's API. Set this only if your own `mediamtx.yml` does not accept the fleet's user.")
         .optional("fleet", not_empty);
-    let password = section.key("password", "Beside `user`.").optional("...", not_empty);
+    let password = section.key("password", "The password for `user`.").optional("...", not_empty);
     if section.has("user") != section.has("password") {
         let (here, other) = if section.has("user") { ("user", "password") } else { ("password", "user") };
-        section.refuse(here, format!("stands without {other}; write both or none"));
+        section.refuse(here, format!("requires {other}: set both or neither"));
     }
     let sample_every = section
         .key(
             "sample_every",
-            "Time between two looks at the server. It is never more than 3 s, whatever stands here: other nodes \
-             forget a figure after 10 s.",
+            "The interval between polls of MediaMTX. Values above 3 s are treated as 3 s, because other \
+             nodes discard metrics after 10 s.",
         )
         .duration("1s", "100ms"..="1m");
-    let timeout = section.key("timeout", "Bound on one look, and on one disconnection.").duration("2s", "100ms"..="1m");
+    let timeout = section.key("timeout", "The timeout for one poll of MediaMTX, or for disconnecting one session.").duration("2s", "100ms"..="1m");
     let capacity =
-        section.key("capacity", "Outbound rate that this node is meant to carry at most.").bitrate("1Gbit/s");
+        section.key("capacity", "The maximum outbound bit rate that this node should carry.").bitrate("1Gbit/s");
     let readers = [("worker", AnonymousRtsp::Worker), ("viewer", AnonymousRtsp::Viewer)];
     let rtsp_readers = section
         .key(
             "rtsp_readers",
-            "What a drain takes an RTSP reader for that does not use the library: it is cut off in phase 3, or in \
-             phase 4.",
+            "How a drain treats RTSP readers that do not use the worker library. As workers, they are \
+             disconnected in phase 3. As viewers, they are disconnected in phase 4.",
         )
         .choice(&readers);
     let rendered = server_file(section);
     let recording_dir = section
         .key(
             "recording_dir",
-            "Where it records. The disk is watched, and the agent must be able to read the files, which it hands \
-             out to workers.",
+            "The directory to which MediaMTX records. The agent monitors its free space, and must be able \
+             to read the files to serve them to workers.",
         )
         .optional("/var/lib/mtxfleet/recordings", path);
     let min_disk_free = section
-        .key("min_disk_free", "With less free on that disk the node gets nobody new; what runs goes on.")
+        .key("min_disk_free", "If the recordings disk has less free space than this, the node accepts no new connections. \
+         Existing ones continue.")
         .text("1GiB", units::size);
     let restart_command = section
         .key(
             "restart_command",
-            "Starts MediaMTX again when it is [ill](../guide/health.md#ill-nodes): run as the agent's user, \
-             without a shell, for 25 s at most.",
+            "The command that restarts MediaMTX when it is [unhealthy](../guide/health.md#ill-nodes). It \
+             runs as the agent's user, without a shell, with a timeout of 25 s.",
         )
         .list(&["systemctl", "restart", "mediamtx"], not_empty);
     let back_off = section
         .key(
             "restart_back_off",
-            "From the first restart to the second; three times as long to the third and last. Without a command, \
-             an ill node asks to be replaced after four times as long.",
+            "The delay between the first and second restarts. The third and last restart follows after \
+             three times this delay. Without a `restart_command`, an unhealthy node asks to be replaced \
+             after four times this delay.",
         )
         .duration("30s", "100ms"..="10m");
     let disk_patience = section
-        .key("disk_patience", "With a full disk the node asks to be replaced after so long.")
+        .key("disk_patience", "How long the recordings disk may stay full before the node asks to be replaced.")
         .duration("10m", "1s"..="1d");
     MediaMtxSection {
         api,
@@ -161,7 +163,7 @@ pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
     }
 }
 
-/// Of a `host:port` that was checked.
+/// Returns the port of a validated `host:port`.
 fn port_of(address: &str) -> u16 {
     address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(8554)
 }

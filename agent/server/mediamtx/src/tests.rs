@@ -1,4 +1,4 @@
-//! The API edge against a server that answers whatever a test wants, and against the real one.
+//! Tests of the API client against a scripted mock server. The submodules test against the real MediaMTX.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -25,17 +25,17 @@ fn credentials() -> Credentials {
     Credentials { user: "fleet".to_owned(), password: "secret".to_owned() }
 }
 
-/// What the fake server does with one request.
+/// How the mock server reacts to one request.
 #[derive(Clone)]
 enum Reaction {
-    /// Status line, content type, body.
+    /// Responds with this status line, content type and body.
     Answer(&'static str, &'static str, String),
-    /// The same, with the connection closed afterwards, unannounced.
+    /// Responds with this JSON body, then closes the connection without notice.
     AnswerAndClose(&'static str),
-    /// Says that more comes than comes.
+    /// Sends less data than `Content-Length` announces.
     Cut,
     Hang,
-    /// JSON without end.
+    /// Sends an endless body.
     Endless,
 }
 
@@ -49,7 +49,8 @@ fn not_found() -> Reaction {
 
 const EMPTY: &str = r#"{"itemCount":0,"pageCount":0,"items":[]}"#;
 
-/// Requests seen and reactions to come; when these are out, every list is empty, and only RTSP is on.
+/// A mock API server that records requests and plays back queued reactions. Once the queue is empty, all lists are
+/// empty and only RTSP is enabled.
 struct FakeServer {
     address: SocketAddr,
     connections: Arc<AtomicUsize>,
@@ -143,9 +144,9 @@ async fn fake_connection(
 async fn problem_of(reaction: Reaction) -> ServerProblem {
     let server = FakeServer::start([reaction]).await;
     let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
-    let problem = mediamtx.sample(&Clock::start()).await.expect_err("no sample should have come of this");
-    // And it is over when the server is well again.
-    mediamtx.sample(&Clock::start()).await.expect("the next look starts afresh");
+    let problem = mediamtx.sample(&Clock::start()).await.expect_err("the sample should fail");
+    // The problem clears once the server responds normally again.
+    mediamtx.sample(&Clock::start()).await.expect("the next sample should succeed");
     problem
 }
 
@@ -201,7 +202,7 @@ async fn a_server_that_refuses_and_takes_its_time_is_not_away() {
     mediamtx.sample(&clock).await.unwrap();
     server.next(Reaction::Hang);
     let problem = mediamtx.sample(&clock).await.unwrap_err();
-    assert!(matches!(&problem, ServerProblem::Away(_)), "it was well before: {problem}");
+    assert!(matches!(&problem, ServerProblem::Away(_)), "a timeout after a good response means unreachable: {problem}");
 }
 
 #[tokio::test]
@@ -213,7 +214,7 @@ async fn a_publisher_is_disconnected_by_closing_its_path_also_where_that_is_the_
     for (reactions, asked) in [
         (vec![not_found(), ok(), failed("busy"), ok()], "get add delete delete"),
         (vec![configured(), ok(), ok()], "get patch patch"),
-        // One that lets nobody change it.
+        // If the path cannot be changed, the session is kicked.
         (vec![configured(), not_found(), ok()], "get patch kick"),
     ] {
         let server = FakeServer::start(reactions).await;
@@ -230,11 +231,11 @@ async fn a_server_that_is_not_mediamtx_is_odd() {
     for (reaction, expected) in [
         (not_found(), "404 for /v3/paths/list"),
         (html, "a web page"),
-        (Reaction::Answer("200 OK", "text/plain", "<html>".to_owned()), "no JSON"),
+        (Reaction::Answer("200 OK", "text/plain", "<html>".to_owned()), "invalid JSON"),
         (Reaction::Answer("500 Internal Server Error", "text/plain", "on\nfire".to_owned()), "on fire"),
-        (json(r#"{"itemCount":1,"pageCount":1,"items":[{"name":"ca"#), "half a JSON"),
-        (json(""), "half a JSON"),
-        (json(r#"{"itemCount":1,"pageCount":1,"items":[{"name":7}]}"#), "shape not known"),
+        (json(r#"{"itemCount":1,"pageCount":1,"items":[{"name":"ca"#), "truncated JSON"),
+        (json(""), "truncated JSON"),
+        (json(r#"{"itemCount":1,"pageCount":1,"items":[{"name":7}]}"#), "unexpected format"),
         (json(r#"{"itemCount":9999999,"pageCount":1000,"items":[]}"#), "9999999 paths"),
     ] {
         let problem = problem_of(reaction).await;
@@ -245,7 +246,7 @@ async fn a_server_that_is_not_mediamtx_is_odd() {
 #[tokio::test]
 async fn an_answer_without_end_is_refused_at_its_bound() {
     let why = text(problem_of(Reaction::Endless).await);
-    assert!(why.contains("more than 16 MiB"), "{why}");
+    assert!(why.contains("exceeds 16 MiB"), "{why}");
 }
 
 fn page(items: std::ops::Range<usize>, item_count: usize) -> Reaction {
@@ -266,11 +267,11 @@ async fn a_list_of_several_pages_is_whole() {
 
 #[tokio::test]
 async fn a_list_that_changes_between_its_pages_is_read_again() {
-    // One went: its successor would be missed.
+    // An item is removed between pages, so the next item would be skipped.
     let server = FakeServer::start([page(0..3, 5), page(4..5, 4), page(0..2, 4), page(2..4, 4)]).await;
     let sample = MediaMtx::new(settings(server.address)).unwrap().sample(&Clock::start()).await.unwrap();
     assert_eq!(sample.paths.len(), 4);
-    // One came: one would be seen twice.
+    // An item is inserted between pages, so one item would appear twice.
     let server = FakeServer::start([page(0..3, 5), page(2..4, 5), page(0..3, 5), page(3..5, 5)]).await;
     let sample = MediaMtx::new(settings(server.address)).unwrap().sample(&Clock::start()).await.unwrap();
     assert_eq!(sample.paths.len(), 5);
@@ -287,7 +288,7 @@ async fn a_list_of_which_a_page_fails_is_no_list() {
     let server = FakeServer::start(never_whole).await;
     let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
     let why = text(mediamtx.sample(&Clock::start()).await.unwrap_err());
-    assert!(why.contains("not whole"), "{why}");
+    assert!(why.contains("inconsistent"), "{why}");
 }
 
 #[tokio::test]
@@ -330,7 +331,7 @@ async fn a_zone_that_has_utc_in_winter_is_known_by_a_camera_that_came_in_summer(
     }
 }
 
-/// MediaMTX takes up a file that was changed in its place.
+/// MediaMTX reloads a changed file without restarting, so the agent must poll for configuration changes.
 #[tokio::test]
 async fn another_configuration_is_seen_within_seconds_and_later_where_it_has_many_paths() {
     let configured = |names: std::ops::Range<usize>| {
@@ -351,7 +352,7 @@ async fn another_configuration_is_seen_within_seconds_and_later_where_it_has_man
         server.next(reaction);
     }
     assert!(takes_publishers(5).await);
-    assert!(takes_publishers(59).await, "it was not read again");
+    assert!(takes_publishers(59).await, "the configuration should still be cached");
     assert!(!takes_publishers(60).await);
 }
 
@@ -364,7 +365,7 @@ async fn a_restarted_server_is_asked_for_every_list_again() {
     server.next(Reaction::AnswerAndClose(EMPTY));
     mediamtx.sample(&clock).await.unwrap();
     server.requests();
-    // Whether the close is seen before the next look or in the middle of it.
+    // Sample twice, because the close may be noticed before or during the next sample.
     mediamtx.sample(&clock).await.unwrap();
     mediamtx.sample(&clock).await.unwrap();
     assert!(server.paths_asked().contains(&"/v3/webrtcsessions/list".to_owned()));
@@ -383,7 +384,7 @@ async fn a_glance_that_finds_the_server_restarted_hides_that_from_no_look() {
     assert_eq!(server.connections.load(Ordering::Relaxed), 2);
     server.requests();
     mediamtx.sample(&clock).await.unwrap();
-    assert!(server.paths_asked().contains(&"/v3/webrtcsessions/list".to_owned()), "it may be on now");
+    assert!(server.paths_asked().contains(&"/v3/webrtcsessions/list".to_owned()), "WebRTC may be enabled after the restart");
 }
 
 #[tokio::test]
@@ -405,7 +406,7 @@ async fn a_session_is_disconnected_through_its_own_protocols_list() {
     let server = FakeServer::start([json(r#"{"status":"ok"}"#), not_found()]).await;
     let mediamtx = MediaMtx::new(settings(server.address)).unwrap();
     mediamtx.disconnect(Protocol::Rtsp, "99a5feed-e9db").await.unwrap();
-    mediamtx.disconnect(Protocol::WebRtc, "gone").await.expect("one that is gone already is no error");
+    mediamtx.disconnect(Protocol::WebRtc, "gone").await.expect("a missing session is not an error");
     let requests = server.requests();
     assert!(requests[0].starts_with("POST /v3/rtspsessions/kick/99a5feed-e9db HTTP/1.1\n"), "{}", requests[0]);
     assert!(requests[1].starts_with("POST /v3/webrtcsessions/kick/gone HTTP/1.1\n"), "{}", requests[1]);

@@ -1,8 +1,8 @@
-//! One reader that keeps one stream open: RTSP 1.0 over TCP (RFC 2326), every track interleaved, every byte thrown
-//! away unread.
+//! An RTSP 1.0 reader (RFC 2326) that keeps one stream open. It sets up every track over interleaved TCP and discards
+//! the data without parsing it.
 //!
 //! ```text
-//! DESCRIBE -> SETUP of each track -> PLAY -> throw away, a sign of life every 20 s -> TEARDOWN
+//! DESCRIBE -> SETUP of each track -> PLAY -> discard data, with a keep-alive every 20 s -> TEARDOWN
 //! ```
 
 use std::cell::RefCell;
@@ -19,35 +19,36 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use super::WarmerSettings;
 use super::rtsp::{Answer, Connection, WHOLE_STREAM, track_url};
 
-/// MediaMTX holds a reader of an on-demand path for 10 s (`sourceOnDemandStartTimeout`); the rest is for us.
+/// MediaMTX may hold a reader of an on-demand path for 10 s (`sourceOnDemandStartTimeout`). This adds a margin for the
+/// handshake.
 const OPENING: Duration = Duration::from_secs(12);
 
-/// MediaMTX ends a session over TCP with its connection, and a silent connection after 60 s.
+/// MediaMTX closes an idle connection after 60 s, which also ends its TCP session.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(20);
 
-/// Without a byte for this long the stream is opened anew.
+/// The stream is reopened if no data arrives for this long.
 const SILENCE: Duration = Duration::from_secs(15);
 
-/// What has arrived is thrown away this often and not at every packet, which would wake the agent hundreds of times a
-/// second per stream. The kernel's buffer holds 128 KiB and more: 20 Mbit/s in this time.
+/// Received data is discarded at this interval. Reading every packet would wake the agent hundreds of times per second
+/// per stream. The kernel buffers at least 128 KiB, which is enough for 20 Mbit/s.
 const PACE: Duration = Duration::from_millis(50);
 
-/// Tracks beyond this make a stream that is not opened.
+/// Streams with more tracks than this are not opened.
 const MAX_TRACKS: usize = 16;
 
 const SCRAP: usize = 64 * 1024;
 
 thread_local! {
-    /// Where bytes go that nobody wants, one place for all streams.
+    /// The buffer for discarded data, shared by all streams on this thread.
     static SCRAP_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A session that plays.
+/// An RTSP session in the PLAY state.
 pub(super) struct WarmReader {
     rtsp: Connection<TcpStream>,
-    /// URL of the whole stream.
+    /// The aggregate URL of the stream.
     aggregate: String,
-    /// The lines of these two headers, which go with each request; empty without one.
+    /// The `Session` header line for each request. Like `authorization`, it is empty if there is none.
     session: String,
     authorization: String,
 }
@@ -55,12 +56,12 @@ pub(super) struct WarmReader {
 impl WarmReader {
     pub(super) async fn open(settings: &WarmerSettings, stream: &StreamName) -> anyhow::Result<Self> {
         let opened = timeout(OPENING, Self::open_in_any_time(settings, stream)).await;
-        opened.map_err(|_| anyhow!("not open within {OPENING:?}"))?
+        opened.map_err(|_| anyhow!("the stream did not open within {OPENING:?}"))?
     }
 
     async fn open_in_any_time(settings: &WarmerSettings, stream: &StreamName) -> anyhow::Result<Self> {
         let WarmerSettings { rtsp, node, credentials, .. } = settings;
-        let connection = connect(settings).await.with_context(|| format!("no RTSP connection to {rtsp}"))?;
+        let connection = connect(settings).await.with_context(|| format!("cannot connect to {rtsp}"))?;
         connection.set_nodelay(true)?;
         let login = credentials.as_ref().map(|login| format!("Authorization: {}\r\n", login.basic()));
         let mut reader = Self {
@@ -79,19 +80,19 @@ impl WarmReader {
                 reader.session = format!("Session: {}\r\n", sendable(session)?);
             }
         }
-        ensure!(!reader.session.is_empty(), "SETUP was answered without a session");
+        ensure!(!reader.session.is_empty(), "the SETUP response has no session");
         reader.ask("PLAY", WHOLE_STREAM, "Range: npt=0-\r\n").await?;
         Ok(reader)
     }
 
-    /// Throws away what comes until told to stop, by a word or by the sender's end, or until something is wrong.
+    /// Discards data until `stop` completes or the stream fails.
     pub(super) async fn keep_open(mut self, stop: impl Future) -> anyhow::Result<()> {
         tokio::select! {
             biased;
             _ = stop => {}
             broke = self.throw_away_for_ever() => return broke,
         }
-        // Politeness only: the server ends the session with the connection.
+        // TEARDOWN is optional, because closing the connection also ends the session.
         let _ = timeout(Duration::from_secs(1), self.send("TEARDOWN")).await;
         Ok(())
     }
@@ -115,31 +116,32 @@ impl WarmReader {
         }
     }
 
-    /// After PLAY: the answer stands among the media, and is thrown away with it.
+    /// Sends a request after PLAY. The response arrives among the media and is discarded with it.
     async fn send(&mut self, method: &str) -> io::Result<()> {
         self.rtsp.send(method, &self.aggregate, &format!("{}{}", self.session, self.authorization)).await
     }
 
-    /// Of the track with this `control`, or of the [`WHOLE_STREAM`].
+    /// Sends a request for the track with this `control`, or for the [`WHOLE_STREAM`], and checks the response status.
     async fn ask(&mut self, method: &str, control: &str, more: &str) -> anyhow::Result<Answer> {
         let (url, headers) =
             (track_url(&self.aggregate, control), format!("{}{}{more}", self.session, self.authorization));
         let answer =
-            self.rtsp.ask(method, &url, &headers).await.with_context(|| format!("{method} was not answered"))?;
+            self.rtsp.ask(method, &url, &headers).await.with_context(|| format!("no response to {method}"))?;
         let hint = match answer.status {
             200 => return Ok(answer),
             401 => {
-                ": set the fleet's credentials, allow that user `action: read`, and leave `basic` in rtspAuthMethods"
+                ": set the fleet's credentials, give that user `action: read`, and keep `basic` in \
+                 rtspAuthMethods"
             }
-            404 => ": nobody publishes it",
+            404 => ": the stream has no publisher",
             461 => ": allow tcp in rtspTransports",
             _ => "",
         };
-        bail!("{method} was answered {}{hint}", answer.status)
+        bail!("{method} failed with status {}{hint}", answer.status)
     }
 }
 
-/// As the server is now: it may have been started with another file.
+/// Connects with TLS if the server currently requires it. This can change when MediaMTX restarts with a different file.
 async fn connect(WarmerSettings { rtsp, tls_only_at, .. }: &WarmerSettings) -> io::Result<TcpStream> {
     let port @ 1.. = tls_only_at.load(Ordering::Relaxed) else { return TcpStream::connect(rtsp).await };
     let host = rtsp.rsplit_once(':').map_or(rtsp.as_str(), |(host, _)| host);
@@ -147,16 +149,18 @@ async fn connect(WarmerSettings { rtsp, tls_only_at, .. }: &WarmerSettings) -> i
     TcpStream::connect(tls.tunnel(host, port).await?).await
 }
 
-/// What is sent back in requests, where a line's end or a space would make another request of it.
+/// Validates a value from a response before it is used in a request. A line break or space could otherwise inject
+/// another request.
 fn sendable(text: &str) -> anyhow::Result<&str> {
     let fits = (1..=1024).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
-    ensure!(fits, "an answer has a header or a control attribute that cannot be sent back");
+    ensure!(fits, "a header or control attribute in the response is not safe to send back");
     Ok(text)
 }
 
-/// The `a=control` of each `m=` section (RFC 2326 appendix C.1.1).
+/// Returns the `a=control` value of each `m=` section (RFC 2326, appendix C.1.1).
 fn track_controls(sdp: &[u8]) -> anyhow::Result<Vec<String>> {
-    // Cameras name themselves in Latin-1 or GBK, and MediaMTX passes that on. A control is ASCII.
+    // Decode lossily, because cameras put Latin-1 or GBK names in the SDP and MediaMTX passes them on. Control values
+    // are ASCII.
     let sdp = String::from_utf8_lossy(sdp);
     let mut controls: Vec<Option<&str>> = Vec::new();
     for line in sdp.lines().map(str::trim_end) {
@@ -166,14 +170,14 @@ fn track_controls(sdp: &[u8]) -> anyhow::Result<Vec<String>> {
             *track = Some(control);
         }
     }
-    ensure!((1..=MAX_TRACKS).contains(&controls.len()), "an SDP with no track, or too many");
+    ensure!((1..=MAX_TRACKS).contains(&controls.len()), "the SDP has no tracks or too many");
     controls
         .into_iter()
-        .map(|control| Ok(sendable(control.context("a track without a control attribute")?)?.to_owned()))
+        .map(|control| Ok(sendable(control.context("a track has no control attribute")?)?.to_owned()))
         .collect()
 }
 
-/// Empties the socket's receive buffer. Bounded by a turn, so that one fast stream does not hold up the agent.
+/// Empties the socket's receive buffer. The number of reads is limited, so that one fast stream cannot stall the agent.
 fn throw_away(stream: &TcpStream) -> anyhow::Result<usize> {
     SCRAP_BUFFER.with_borrow_mut(|scrap| {
         scrap.resize(SCRAP, 0);
@@ -183,7 +187,7 @@ fn throw_away(stream: &TcpStream) -> anyhow::Result<usize> {
                 Ok(0) => bail!("the server closed the connection"),
                 Ok(n) => {
                     bytes += n;
-                    // Less than asked for: the buffer is empty, and one more call would only say so.
+                    // A short read means that the buffer is empty, so skip the extra system call.
                     if n < scrap.len() {
                         break;
                     }
@@ -222,7 +226,7 @@ mod tests {
 
     #[test]
     fn the_query_stays_in_front_of_the_track() {
-        // As MediaMTX takes it apart: everything before `/trackID=` is path and query.
+        // MediaMTX treats everything before `/trackID=` as the path and query.
         assert_eq!(track_url("rtsp://h:1/cam1?warm=n1/", "trackID=0"), "rtsp://h:1/cam1?warm=n1/trackID=0");
         assert_eq!(track_url("rtsp://h:1/cam1", "rtsp://h:1/cam1/a"), "rtsp://h:1/cam1/a");
         assert_eq!(track_url("rtsp://h:1/cam1/", "*"), "rtsp://h:1/cam1/");

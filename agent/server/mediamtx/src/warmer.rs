@@ -1,5 +1,5 @@
-//! Keeps streams open by reading them from this node's own MediaMTX, so that a reader who comes over from a draining
-//! node does not wait for a keyframe.
+//! Keeps streams open by reading them from this node's MediaMTX. A reader that moves here from a draining node then
+//! does not have to wait for a keyframe.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,32 +13,32 @@ use mtxfleet_wire::{NodeId, StreamName};
 use super::Credentials;
 use super::warm_reader::WarmReader;
 
-/// Streams that are opened at the same time: after a restart of the server all are to be opened anew.
+/// Limits how many streams are being opened at once, because all of them reopen after MediaMTX restarts.
 const OPENING_AT_ONCE: usize = 16;
 
-/// Pause after a failure; doubles with each, up to [`LONGEST_PAUSE`].
+/// The delay after a failure. It doubles with each failure, up to [`MAX_BACKOFF`].
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
 pub struct WarmerSettings {
-    /// `host:port` of this node's RTSP server.
+    /// The `host:port` of this node's RTSP server.
     pub rtsp: String,
-    /// Its port for RTSP through TLS where it speaks nothing else, else 0: [`super::MediaMtx::tls_only_at`].
+    /// The RTSPS port if the server accepts only TLS, otherwise 0. See [`super::MediaMtx::tls_only_at`].
     pub tls_only_at: Arc<AtomicU16>,
-    /// The fleet's own, which may read every path.
+    /// The fleet's credentials, which may read every path.
     pub credentials: Option<Credentials>,
-    /// This node; its readers show `warm=NODE` as their query.
+    /// This node's ID. Warm readers identify themselves with the query `warm=NODE`.
     pub node: NodeId,
-    /// Most streams that are read at the same time; those beyond are not warmed.
+    /// The maximum number of streams kept open. Further ones are ignored.
     pub max: usize,
 }
 
-/// Dropping it closes all its streams.
+/// Keeps a set of streams open. Dropping it closes them all.
 #[derive(Debug)]
 pub struct Warmer {
     settings: WarmerSettings,
-    /// Dropping the sender ends the stream's task.
+    /// Dropping a sender stops that stream's task.
     pub(super) kept: HashMap<StreamName, oneshot::Sender<()>>,
     opening: Arc<Semaphore>,
 }
@@ -48,13 +48,13 @@ impl Warmer {
         Self { settings, kept: HashMap::new(), opening: Arc::new(Semaphore::new(OPENING_AT_ONCE)) }
     }
 
-    /// From now on exactly these are kept open: those not named are closed, those open already are not touched.
-    /// Must be called within a tokio runtime.
+    /// Replaces the set of streams to keep open. Streams that are already open stay connected. Must be called within a
+    /// tokio runtime.
     pub fn set(&mut self, mut wanted: Vec<StreamName>) {
         wanted.sort_unstable();
         wanted.dedup();
         if wanted.len() > self.settings.max {
-            tracing::warn!(wanted = wanted.len(), max = self.settings.max, "more streams to warm than allowed");
+            tracing::warn!(wanted = wanted.len(), max = self.settings.max, "too many streams to keep warm, ignoring the excess");
             wanted.truncate(self.settings.max);
         }
         self.kept.retain(|stream, _| wanted.binary_search(stream).is_ok());
@@ -68,7 +68,7 @@ impl Warmer {
     }
 }
 
-/// Until `stop` is sent or its sender is gone.
+/// Keeps one stream open, reconnecting as needed, until `stop` fires or its sender is dropped.
 async fn keep_warm(
     settings: WarmerSettings,
     stream: StreamName,
@@ -96,9 +96,9 @@ async fn keep_warm(
         };
         let error = format!("{broke:#}");
         if pause == FIRST_PAUSE {
-            tracing::warn!(%stream, %error, "a stream is not kept warm; trying on");
+            tracing::warn!(%stream, %error, "cannot keep stream warm, will retry");
         } else {
-            tracing::debug!(%stream, %error, again_in = ?pause, "a stream is still not kept warm");
+            tracing::debug!(%stream, %error, again_in = ?pause, "still cannot keep stream warm");
         }
         tokio::select! {
             _ = &mut stop => return,

@@ -1,4 +1,5 @@
-//! One connection: requests one after the other, each parsed, answered, counted.
+//! Serves one connection to the resolver. It parses each request, looks up the stream's owner, and redirects, relays or
+//! rejects the request.
 
 use std::io;
 use std::sync::Arc;
@@ -22,10 +23,11 @@ use super::presence::{self, Presence};
 use super::relaying::can_be_relayed;
 use super::vouched::Vouched;
 
-/// Bound on writing an answer of a few hundred bytes.
+/// The timeout for writing a response, which is only a few hundred bytes.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// Pauses between two questions to an owner that has lost the stream: a camera that restarts is back soon.
+/// The initial delay between probes of an owner that has lost the stream. It is short because a restarting camera
+/// returns quickly.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_millis(250);
 
@@ -33,28 +35,28 @@ pub(super) struct Connection {
     stream: TcpStream,
     owners: watch::Receiver<Owners>,
     shared: Arc<Shared>,
-    /// What has come and is not answered yet.
+    /// Bytes that have been received but not yet answered.
     buffer: Vec<u8>,
 }
 
-/// What is needed of a request.
+/// The parts of a request that the resolver needs.
 struct Request {
     method: Method,
     cseq: Option<u32>,
-    /// Path of its URL, decoded, without slashes around it.
+    /// The percent-decoded URL path, without surrounding slashes.
     path: Option<String>,
-    /// Bytes of the buffer that it took.
+    /// The length of the request in the buffer.
     length: usize,
 }
 
-/// Why a connection ends.
+/// The reason why the resolver stops serving a connection.
 enum End {
-    /// By the client, or it broke.
+    /// The client closed the connection, or it broke.
     Closed,
     Slow,
     Garbage,
     Oversize,
-    /// The stream itself is the answer: the connection is the relay's from now on, with the question.
+    /// The stream is relayed, so the connection and its pending request are passed to the relay.
     Relayed(Arc<Source>, ReaderPermit),
 }
 
@@ -70,14 +72,14 @@ impl Connection {
     }
 
     pub(super) async fn serve(mut self) {
-        // Answers are single small writes.
+        // Each response is a single small write.
         let _ = self.stream.set_nodelay(true);
         let end = loop {
             let deadline = Instant::now() + self.shared.settings.limits.request_time;
             let request = match timeout_at(deadline, self.read_request()).await {
                 Ok(Ok(request)) => request,
                 Ok(Err(end)) => break end,
-                // A client that keeps its connection and asks nothing is no slow one.
+                // An idle connection is closed without being counted as slow.
                 Err(_) if self.buffer.is_empty() => break End::Closed,
                 Err(_) => break End::Slow,
             };
@@ -108,7 +110,7 @@ impl Connection {
         }
     }
 
-    /// Cancel-safe: what has been read is in the buffer.
+    /// Reads more data into the buffer. This function is cancel safe.
     async fn read_more(&mut self) -> Result<(), End> {
         let limit = self.shared.settings.limits.request;
         let free = limit.saturating_sub(self.buffer.len());
@@ -146,7 +148,7 @@ impl Connection {
             (found, presence) = self.hold(&stream).await?;
         }
         match found {
-            // MediaMTX would try the address of a dead one for long.
+            // Do not redirect to a dead owner that lacks the stream, because MediaMTX would keep trying its address.
             Found::At(owner) if !owner.dead || presence != Presence::Lacks => {
                 return self.send_to(&owner, presence, &stream, request.cseq).await;
             }
@@ -156,7 +158,7 @@ impl Connection {
         self.write(request.cseq, "404 Not Found", "").await
     }
 
-    /// Answers with the stream itself, or with where it is.
+    /// Relays the stream, or redirects the client to `owner`.
     async fn send_to(
         &mut self,
         owner: &StreamOwner,
@@ -176,12 +178,12 @@ impl Connection {
         }
         let server = match vouched {
             Some(vouched) if owner.is_trusted => format!("rtsps://{}", vouched.address),
-            // MediaMTX trusts one certificate, and a change of that closes its streams: so while the cluster's key is replaced, or
-            // TLS is turned on node by node, the agent speaks TLS in its place.
+            // MediaMTX trusts only one certificate, and changing it closes its streams. During a key rotation or a
+            // rolling switch to TLS, the agent therefore makes the TLS connection for it.
             Some(vouched) => match vouched.tunnel(shared.tunnels.token()).await {
                 Ok(tunnel) => format!("rtsp://{tunnel}"),
                 Err(error) => {
-                    tracing::warn!(owner = %owner.node, %error, "an owner is not reached through TLS at {}", vouched.address);
+                    tracing::warn!(owner = %owner.node, %error, "cannot connect to the owner over TLS at {}", vouched.address);
                     return self.write(cseq, "502 Bad Gateway", "").await;
                 }
             },
@@ -192,7 +194,7 @@ impl Connection {
         self.write(cseq, "302 Found", &location).await
     }
 
-    /// Until another node is known to own the stream, and has it, the time is over, or the client has gone.
+    /// Waits until another node owns and has the stream, the hold times out, or the client disconnects.
     async fn hold(&mut self, stream: &StreamName) -> Result<(Found, Presence), End> {
         let deadline = Instant::now() + self.shared.settings.limits.hold;
         let (mut owners, mut pause) = (self.owners.clone(), ASK_AGAIN);
@@ -224,7 +226,7 @@ impl Connection {
 }
 
 impl Shared {
-    /// What is relayed follows its owner by itself.
+    /// Checks whether the owner has the stream. Relayed streams need no probe, because the relay follows its owner.
     async fn presence(&self, found: &Found, stream: &StreamName) -> Presence {
         match found {
             Found::At(owner) if self.source().is_some() && can_be_relayed(owner) && !owner.dead => Presence::Has,
@@ -234,12 +236,12 @@ impl Shared {
     }
 }
 
-/// Whether these bytes begin with a whole request.
+/// Whether `bytes` starts with a complete request.
 pub(crate) fn is_question(bytes: &[u8]) -> bool {
     matches!(parse(bytes), Ok(Some(_)))
 }
 
-/// `None` when the request is not whole yet.
+/// Parses a request. Returns `None` if it is incomplete.
 fn parse(buffer: &[u8]) -> Result<Option<Request>, End> {
     let (message, length) = match Message::<&[u8]>::parse(buffer) {
         Ok(parsed) => parsed,
@@ -261,18 +263,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_the_parser_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let _ = parse(&bytes);
         }
 
         #[test]
-        fn nothing_after_a_method_makes_the_parser_panic(rest in "[ -~\r\n]{0,200}") {
+        fn arbitrary_text_after_a_method_does_not_panic(rest in "[ -~\r\n]{0,200}") {
             let _ = parse(format!("DESCRIBE {rest}").as_bytes());
         }
 
         #[test]
-        fn every_name_survives_the_way_through_a_url(name in "[A-Za-z0-9._~-]{1,20}(/[A-Za-z0-9_~-]{1,20}){0,3}") {
-            // A URL takes segments of dots only as steps up and down.
+        fn stream_names_round_trip_through_urls(name in "[A-Za-z0-9._~-]{1,20}(/[A-Za-z0-9_~-]{1,20}){0,3}") {
+            // URL parsing treats segments that consist only of dots as relative navigation.
             prop_assume!(!name.split('/').any(|part| part.chars().all(|c| c == '.')));
             let encoded: String = name.bytes().map(|b| if b == b'/' { "/".to_owned() } else { format!("%{b:02x}") }).collect();
             for path in [&name, &encoded] {

@@ -1,28 +1,30 @@
-/// What the resolver did since its start.
+//! The resolver's counters, which the agent exports as metrics.
+
+/// Counts of the resolver's activity since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ResolverCounters {
-    /// Questions answered with an owner's address.
+    /// Requests that were redirected to an owner.
     pub redirects: u64,
-    /// Questions answered with the stream itself.
+    /// Requests that were served by the relay.
     pub relayed: u64,
-    /// Redirected although streams are relayed: as many as are allowed were.
+    /// Requests that were redirected because the relay had reached its stream limit.
     pub relay_full: u64,
-    /// Questions that had to wait, however they were answered in the end.
+    /// Requests that were held, whatever their final response.
     pub held: u64,
-    /// Questions that wait now.
+    /// Requests that are currently held.
     pub holding: u64,
-    /// Answered `404`: no owner became known in time, or the name is none a stream can have.
+    /// Requests that got a `404` because no owner was found in time or the stream name is invalid.
     pub unknown: u64,
-    /// Answered `404`: the only owner known was this node itself.
+    /// Requests that got a `404` because the only known owner was this node.
     pub own: u64,
-    /// Connections closed at once, as there were too many.
+    /// Connections that were closed because of the connection limit.
     pub refused_connections: u64,
-    /// Answered `503`: too many questions were held.
+    /// Requests that got a `503` because too many were held.
     pub refused_held: u64,
-    /// Answered `400` and closed: no RTSP.
+    /// Connections that were closed with a `400` because they did not speak RTSP.
     pub refused_garbage: u64,
-    /// Answered `400` and closed: a request longer than allowed.
+    /// Connections that were closed with a `400` because the request was too large.
     pub refused_oversize: u64,
-    /// Closed: no whole request in time, or the answer was not taken.
+    /// Connections that were closed because the request or the response timed out.
     pub refused_slow: u64,
 }

@@ -1,8 +1,8 @@
-//! What `fuzz/` tries.
+//! Entry points for the fuzz targets in `fuzz/`.
 
 use crate::connection::is_question;
 
-/// What MediaMTX, or whoever has an account on the machine, asks the resolver.
+/// Parses arbitrary bytes as a request. Any local user can connect to the resolver.
 pub fn resolver(bytes: &[u8]) {
     is_question(bytes);
 }

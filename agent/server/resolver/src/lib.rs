@@ -1,17 +1,16 @@
-//! The RTSP responder that tells MediaMTX where a stream lives.
+//! The resolver, a small RTSP server that tells a distribution node's MediaMTX where to pull each stream from.
 //!
-//! A distribution node's `mediamtx.yml` has one path whose source is `rtsp://127.0.0.1:PORT/$G1`. MediaMTX asks here
-//! with DESCRIBE and is answered `302` with the owner's address, which it follows (tried with v1.20.1). A question
-//! about a stream that nobody is known to own is **held**, since owners become known by gossip within a second, and
-//! answered `404` when the time is over. So is one whose owner has lost it a moment ago, until it has it again (`presence`).
+//! The node's `mediamtx.yml` has a single path with the source `rtsp://127.0.0.1:PORT/$G1`. MediaMTX sends DESCRIBE to
+//! that address, and follows the `302` redirect to the stream's owner (tested with v1.20.1). If no owner is known, the
+//! request is **held**, because gossip announces new owners within a second. It gets a `404` if the hold times out. A
+//! request is also held while the owner has briefly lost the stream (`presence`).
 //!
-//! Where it is told to relay, it answers such a question with the stream itself: the connection goes on as that of a reader of
-//! [`mtxfleet_fanout::Source`], which reads from the owner, and from the next one when it changes (`relaying`). It reads no TLS: to an
-//! owner that speaks nothing else, MediaMTX is sent.
+//! In relay mode, the resolver serves the stream itself. The connection is passed to [`mtxfleet_fanout::Source`], which
+//! reads from the owner and follows changes of owner (`relaying`). If an owner requires TLS with a certificate that is
+//! not pinned, MediaMTX is redirected instead.
 //!
-//! Never points at this node itself: such a loop was tried, at 1,650 questions a second.
-//!
-//! Everything is bounded: connections, the size and time of a request, questions held per stream and in all.
+//! The resolver never redirects to its own node, because that creates a loop of about 1,650 requests per second. It
+//! limits the number of connections, the size and duration of a request, and the number of held requests.
 
 mod connection;
 mod counters;
@@ -44,33 +43,34 @@ pub use counters::ResolverCounters;
 use self::connection::Connection;
 use self::owners::{HeldQuestions, Own, Owners};
 
-/// After `accept` failed, as it does when the process has no file descriptor left.
+/// The delay after a failed `accept`, which usually means that the process has run out of file descriptors.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone)]
 pub struct ResolverSettings {
-    /// On loopback; port 0 takes a free one.
+    /// Must be a loopback address. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// This node, which is never pointed at, and which the owner's server sees as `pull=NODE`.
+    /// This node's ID. It is never a redirect target, and is sent to owners as `pull=NODE`.
     pub node: NodeId,
-    /// `host:port` of this node's own RTSP server, which is never pointed at either.
+    /// The `host:port` of this node's RTSP server, which is never a redirect target.
     pub own_rtsp: String,
-    /// What owners' servers ask for.
+    /// The credentials for reading from owners.
     pub login: Credentials,
     pub limits: ResolverLimits,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct ResolverLimits {
-    /// How long a question about an unknown stream is held. MediaMTX gives a source 10 s to answer.
+    /// How long a request for a stream without an owner is held. MediaMTX waits 10 s for a source to respond.
     pub hold: Duration,
-    /// Connections beyond are closed at once. A quarter is left for questions that need not be held.
+    /// The maximum number of connections. Further ones are closed immediately. A quarter is reserved for requests that
+    /// are not held.
     pub connections: usize,
-    /// Bytes of one request, headers and body.
+    /// The size limit for one request in bytes, including headers and body.
     pub request: usize,
-    /// From the opening of a connection, or the last answer, to the end of a request.
+    /// The time allowed for a complete request, counted from the connection's start or the previous response.
     pub request_time: Duration,
-    /// Questions held at the same time about one stream. Those beyond are answered `503` at once.
+    /// The maximum number of held requests per stream. Further ones get a `503` immediately.
     pub held_per_stream: usize,
 }
 
@@ -88,15 +88,16 @@ impl Default for ResolverLimits {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ResolverError {
-    #[error("cannot listen for the questions of MediaMTX on {listen}; choose another address in resolver.listen")]
+    #[error("cannot listen on {listen} for requests from MediaMTX: choose another address in resolver.listen")]
     Bind { listen: SocketAddr, source: io::Error },
     #[error(
-        "resolver.listen {0} is not on loopback, where only this machine's MediaMTX can ask; choose 127.0.0.1 or [::1]"
+        "resolver.listen {0} is not a loopback address: use 127.0.0.1 or [::1], so that only the local \
+         MediaMTX can connect"
     )]
     NotLoopback(SocketAddr),
 }
 
-/// The responder. Dropping it closes the listener and every connection.
+/// A running resolver. Dropping it closes the listener and all connections.
 #[derive(Debug)]
 pub struct Resolver {
     owners: watch::Sender<Owners>,
@@ -104,26 +105,26 @@ pub struct Resolver {
     task: AbortHandle,
 }
 
-/// What all connections share.
+/// The state shared by all connections.
 #[derive(Debug)]
 struct Shared {
     settings: ResolverSettings,
     own: Own,
     held: HeldQuestions,
-    /// But for the questions that wait now, which `held` knows.
+    /// All counters except `holding`, which comes from `held`.
     counters: Mutex<ResolverCounters>,
-    /// A question was answered with an owner's address, or with the stream, since somebody looked.
+    /// Whether a request has been redirected or relayed since the last call to `has_sent`.
     sent: AtomicBool,
     relays: Mutex<Relays>,
-    /// Through which MediaMTX reads owners whose certificate it does not trust.
+    /// The TLS tunnels through which MediaMTX reads from owners whose certificate it does not trust.
     tunnels: TaskTracker,
 }
 
 #[derive(Debug, Default)]
 struct Relays {
-    /// For new questions, with the most streams that it takes.
+    /// The relay for new requests, with its stream limit.
     now: Option<(usize, Arc<Source>)>,
-    /// They go on with what they have.
+    /// Relays from earlier settings, which keep serving their existing streams.
     earlier: Vec<Arc<Source>>,
 }
 
@@ -142,10 +143,10 @@ impl Shared {
 }
 
 impl Resolver {
-    /// Knows no owner yet, and redirects.
+    /// Starts the resolver in redirect mode, with no known owners.
     ///
     /// # Errors
-    /// When the address cannot be bound, or is not on loopback.
+    /// Fails if the address is not a loopback address or cannot be bound.
     pub async fn start(settings: ResolverSettings) -> Result<Self, ResolverError> {
         let listen = settings.listen;
         if !listen.ip().is_loopback() {
@@ -164,7 +165,8 @@ impl Resolver {
         Ok(Self { owners, shared, task })
     }
 
-    /// From now on so many streams at a time are served instead of redirected; `None`: none. Those that are served already go on.
+    /// Relays up to `max_streams` streams from now on, or none if it is `None`. Streams that are already being relayed
+    /// continue.
     pub fn relay(&self, max_streams: Option<usize>) {
         let Relays { now, earlier } = &mut *self.shared.relays();
         if now.as_ref().map(|(most, _)| *most) != max_streams {
@@ -175,7 +177,7 @@ impl Resolver {
         }
     }
 
-    /// Whether some stream would end with this process.
+    /// Whether any stream passes through this process, and would therefore be interrupted if it stopped.
     pub fn carries_streams(&self) -> bool {
         let Relays { now, earlier } = &*self.shared.relays();
         !self.shared.tunnels.is_empty()
@@ -186,18 +188,18 @@ impl Resolver {
         self.shared.own.resolver
     }
 
-    /// The whole list each time. Nothing else is ever pointed at.
+    /// Replaces the list of owners. The resolver redirects only to these.
     pub fn set_owners(&self, owners: Vec<(StreamName, StreamOwner)>) {
-        // Held questions are woken by a change only.
+        // Notify only on a change, so that held requests are not woken needlessly.
         self.owners.send_if_modified(|known| std::mem::replace(known, owners.into()) != *known);
     }
 
-    /// What is relayed; `None` where nothing is.
+    /// Returns the totals of the current relay, or `None` in redirect mode.
     pub fn relayed(&self) -> Option<Totals> {
         self.shared.source().map(|source| source.totals())
     }
 
-    /// Whether MediaMTX was sent to an owner, or given its stream, since this was asked last.
+    /// Whether a request has been redirected or relayed since the previous call.
     pub fn has_sent(&self) -> bool {
         self.shared.sent.swap(false, Ordering::Relaxed)
     }
@@ -227,7 +229,7 @@ async fn serve(listener: TcpListener, owners: watch::Receiver<Owners>, shared: A
                     connections.spawn(connection.serve());
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "resolver: a connection could not be accepted; if files ran out, raise LimitNOFILE");
+                    tracing::warn!(%error, "resolver: cannot accept a connection (if file descriptors ran out, raise LimitNOFILE)");
                     tokio::time::sleep(ACCEPT_AGAIN).await;
                 }
             },

@@ -1,4 +1,4 @@
-//! Who owns what, and how many wait to know.
+//! The resolver's table of stream owners, and the limits on requests that wait for an owner.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -7,26 +7,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use mtxfleet_node::effect::StreamOwner;
 use mtxfleet_wire::{NodeId, StreamName};
 
-/// Cheap to clone.
+/// The owner of each stream. Clones share the same table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Owners(Arc<HashMap<StreamName, StreamOwner>>);
 
-/// Where a stream is to be had, as seen from one node.
+/// The result of looking up a stream's owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Found {
     At(StreamOwner),
-    /// It would be this node itself, or this very resolver.
+    /// The owner's address is this node or this resolver.
     Own,
     Nowhere,
 }
 
-/// Whom a stream must not be read from.
+/// The identities of this node, from which a stream must never be pulled.
 #[derive(Debug, Clone)]
 pub(super) struct Own {
     pub node: NodeId,
-    /// `host:port` of its RTSP server.
+    /// The `host:port` of this node's RTSP server.
     pub rtsp: String,
-    /// Where this resolver listens.
+    /// The address on which this resolver listens.
     pub resolver: SocketAddr,
 }
 
@@ -35,13 +35,13 @@ impl From<Vec<(StreamName, StreamOwner)>> for Owners {
         let sendable = |rtsp: &str| {
             !rtsp.is_empty() && rtsp.len() <= 300 && rtsp.bytes().all(|b| b.is_ascii_graphic() && !b"/?#@".contains(&b))
         };
-        // An address comes from another node's report and goes into a header line.
+        // Drop unsafe addresses, because they come from other nodes' reports and are written into a header.
         Self(Arc::new(owners.into_iter().filter(|(_, owner)| sendable(&owner.rtsp)).collect()))
     }
 }
 
 impl Owners {
-    /// The one whose server is at this `host:port`.
+    /// Returns the owner whose RTSP server is at this `host:port`.
     pub(super) fn at(&self, rtsp: &str) -> Option<StreamOwner> {
         self.0.values().find(|owner| owner.rtsp == rtsp).cloned()
     }
@@ -66,7 +66,7 @@ impl Own {
     }
 }
 
-/// Places for questions that wait.
+/// Limits the number of held requests, per stream and in total.
 #[derive(Debug)]
 pub(super) struct HeldQuestions {
     per_stream: usize,
@@ -85,7 +85,7 @@ impl HeldQuestions {
         Self { per_stream, in_all, waiting: Mutex::default() }
     }
 
-    /// `None` when there is no place left.
+    /// Reserves a slot for a held request, or returns `None` if a limit has been reached.
     pub(super) fn enter<'a>(&'a self, stream: &'a StreamName) -> Option<HoldPermit<'a>> {
         let mut waiting = self.lock();
         let of_stream = waiting.per_stream.get(stream).copied().unwrap_or_default();
@@ -97,7 +97,7 @@ impl HeldQuestions {
         Some(HoldPermit { held: self, stream })
     }
 
-    /// How many wait now.
+    /// Returns the number of requests currently held.
     pub(super) fn count(&self) -> usize {
         self.lock().in_all
     }
@@ -107,7 +107,7 @@ impl HeldQuestions {
     }
 }
 
-/// A question's place among those that wait; free again when dropped.
+/// The slot of one held request, which is released on drop.
 #[derive(Debug)]
 pub(super) struct HoldPermit<'a> {
     held: &'a HeldQuestions,

@@ -1,5 +1,5 @@
-//! Whether an owner has a stream at this very moment. Gossip says it within a second; a camera that restarts is away for less,
-//! and MediaMTX waits for 5 s when it was sent to an owner without the stream (v1.20.1).
+//! Probes whether an owner has a stream right now. Gossip takes up to a second, and a camera can restart faster than
+//! that. A wrong redirect is costly, because MediaMTX then waits 5 s before it retries (v1.20.1).
 
 use std::io;
 use std::sync::LazyLock;
@@ -17,28 +17,28 @@ use tokio::time::timeout;
 
 use super::vouched::Vouched;
 
-/// Servers say at once that they do not have a stream.
+/// A server that lacks the stream responds immediately, so a short timeout is enough.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// What a server's death looks like to who is connected. A certificate that is not trusted is another error.
+/// The errors that a client sees when the server dies. An untrusted certificate causes a different error.
 const HUNG_UP: [io::ErrorKind; 3] =
     [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset, io::ErrorKind::BrokenPipe];
 
-/// Judges certificates as MediaMTX does, which is sent there: the login is told to nobody whom that would not read from. `None`
-/// where this machine has no authorities.
+/// Verifies certificates against the system's authorities, as MediaMTX does, so that credentials go only to servers
+/// that MediaMTX would trust. `None` if the machine has no certificate authorities.
 static TRUSTED: LazyLock<Option<Tls>> = LazyLock::new(|| Tls::new(&Trust::Machine, "localhost").ok());
 
-/// How an owner is to be asked for a stream.
+/// Whether an owner has a stream, and how to connect to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
     Lacks,
-    /// As far as is known: one that is slow to answer, or wants another login, may have it.
+    /// The owner has the stream, or may have it because it responded slowly or rejected the credentials.
     Has,
-    /// The same, of one that speaks through TLS only.
+    /// Like `Has`, for an owner that accepts only TLS.
     HasThroughTls,
 }
 
-/// The request by which an owner is asked.
+/// The DESCRIBE request of a probe.
 struct Describe {
     url: String,
     headers: String,
@@ -51,7 +51,7 @@ pub(super) async fn ask(owner: &StreamOwner, stream: &StreamName, node: &NodeId,
     };
     let vouched = Vouched::of(owner);
     let rtsp = vouched.as_ref().map_or(&owner.rtsp, |vouched| &vouched.address);
-    // MediaMTX would not get through either: until its death is known, a dead owner is one that has lost the stream.
+    // MediaMTX could not connect either, so treat an unreachable owner as lacking the stream.
     let Ok(Ok(server)) = timeout(ANSWER, TcpStream::connect(rtsp)).await else { return Presence::Lacks };
     if let Some(vouched) = &vouched {
         return ask_through_tls(server, rtsp, &describe, vouched.tls().ok().as_ref()).await;
@@ -61,9 +61,9 @@ pub(super) async fn ask(owner: &StreamOwner, stream: &StreamName, node: &NodeId,
     }
     match timeout(ANSWER, says_not_found(server, rtsp, &describe)).await {
         Ok(Ok(true)) => Presence::Lacks,
-        // An agent of an older release does not say so of its server.
+        // Agents of older releases do not report that their server requires TLS.
         Ok(Err(_)) if speaks_tls(rtsp).await => Presence::HasThroughTls,
-        // It died in between: its system had accepted the connection.
+        // The server died after the kernel had accepted the connection.
         Ok(Err(_)) => Presence::Lacks,
         Ok(Ok(false)) | Err(_) => Presence::Has,
     }
@@ -86,10 +86,11 @@ async fn says_not_found(
     describe: &Describe,
 ) -> Result<bool, Unanswered> {
     let mut server = Connection::new(server);
-    // Whoever wants TLS hangs up here, before a password goes out in clear.
+    // Send OPTIONS first, so that a TLS-only server disconnects before the password is sent in plain text.
     server.ask("OPTIONS", &format!("rtsp://{rtsp}/"), "").await?;
     let answer = server.ask("DESCRIBE", &describe.url, &describe.headers).await?;
-    // The second where a hand-written file has no `all_others`: nothing is configured while the camera is asked in MediaMTX's place.
+    // MediaMTX returns 400 if no configured path matches. That happens with a hand-written file without `all_others`,
+    // while a camera's path is removed for a probe.
     Ok(matches!(answer.status, 404 | 400))
 }
 
@@ -114,16 +115,16 @@ mod tests {
 
     #[tokio::test]
     async fn an_owner_that_speaks_tls_only_says_that_it_lacks_a_stream_to_who_trusts_it() {
-        let Some((_server, at)) = RealServer::with_tls("an owner that is asked through TLS").await else { return };
+        let Some((_server, at)) = RealServer::with_tls("probing an owner over TLS").await else { return };
         let rtsp = at.to_string();
         let describe = Describe { url: format!("rtsp://{rtsp}/cam1"), headers: String::new() };
-        let trusting = Tls::of_this_machine().expect("with any certificate");
+        let trusting = Tls::of_this_machine().expect("create a TLS client");
         let ask = async |trust: &Tls| {
-            let server = TcpStream::connect(&rtsp).await.expect("it listens");
+            let server = TcpStream::connect(&rtsp).await.expect("connect to the server");
             ask_through_tls(server, &rtsp, &describe, Some(trust)).await
         };
         let lacks = async || ask(&trusting).await == Presence::Lacks;
-        // On a busy machine an answer may come too late to count.
+        // Retry, because a response may miss the timeout on a busy machine.
         wait_for("an answer", lacks).await;
         let other = Tls::new(&Trust::Certificate("00".repeat(32)), "localhost").expect("valid");
         assert_eq!(ask(&other).await, Presence::HasThroughTls);

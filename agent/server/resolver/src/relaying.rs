@@ -1,4 +1,5 @@
-//! Streams served to MediaMTX here, instead of an address to pull them from: each is read from its owner, and followed.
+//! Relay mode, in which the agent serves streams to MediaMTX instead of redirecting it. The relay reads each stream
+//! from its owner and follows changes of owner.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use super::Shared;
 use super::owners::{Found, Own, Owners};
 use super::vouched::Vouched;
 
-/// `known` are the owners as the resolver knows them; this node itself is never read from.
+/// Creates the relay. `known` is the resolver's table of owners. The relay never reads from this node.
 pub(super) fn source(
     max_streams: usize,
     Shared { settings, own, .. }: &Shared,
@@ -34,12 +35,12 @@ pub(super) fn source(
     Source::new(config, Box::new(find))
 }
 
-/// To one that speaks TLS only, with a certificate that nobody vouches for, MediaMTX is sent.
+/// Whether the relay can read from `owner`. It cannot if the owner requires TLS without a pinned certificate.
 pub(super) const fn can_be_relayed(owner: &StreamOwner) -> bool {
     !owner.tls || owner.rtsps.is_some()
 }
 
-/// Leads each leg through TLS where its owner offers that.
+/// Connects each leg to its owner, over TLS if the owner offers it.
 #[derive(Debug)]
 struct ToOwners {
     known: watch::Receiver<Owners>,
@@ -50,7 +51,7 @@ impl Entrance for ToOwners {
     fn pass<'a>(&'a self, node: Option<&'a str>, _apart: bool) -> BoxFuture<'a, io::Result<Pass>> {
         Box::pin(async move {
             let owner = node.and_then(|rtsp| self.known.borrow().at(rtsp));
-            let owner = owner.ok_or_else(|| io::Error::other("it owns no stream any more"))?;
+            let owner = owner.ok_or_else(|| io::Error::other("the node no longer owns any stream"))?;
             let rtsp = match Vouched::of(&owner) {
                 Some(vouched) => vouched.tunnel(()).await?.to_string(),
                 None => owner.rtsp,
@@ -67,7 +68,7 @@ fn owner_of(stream: &StreamName, known: &mut watch::Receiver<Owners>, own: &Own)
     }
 }
 
-/// Until the stream is closed, or the resolver is.
+/// Publishes changes of the stream's owner until the stream or the resolver is closed.
 async fn follow(tell: watch::Sender<Option<Owner>>, mut known: watch::Receiver<Owners>, own: Own, stream: StreamName) {
     loop {
         tokio::select! {

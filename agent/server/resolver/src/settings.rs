@@ -1,4 +1,4 @@
-//! `[resolver]`, and how `[distribution]` says that a node gets streams.
+//! Reads the `[resolver]` section, and the keys of `[distribution]` that select redirect or relay mode.
 
 use std::net::SocketAddr;
 
@@ -9,14 +9,14 @@ use mtxfleet_wire::NodeId;
 
 use super::{Resolver, ResolverError, ResolverLimits, ResolverSettings};
 
-/// `[resolver]`.
+/// The parsed `[resolver]` section.
 #[derive(Debug, Clone)]
 pub struct ResolverSection {
     pub listen: SocketAddr,
     pub limits: ResolverLimits,
 }
 
-/// `[distribution]`, as far as it says how a node of it gets streams.
+/// The keys of `[distribution]` that control how a node obtains streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Distribution {
     pub source: Source,
@@ -25,17 +25,18 @@ pub struct Distribution {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// It is told who owns it, and pulls it from there: another owner means another source, and readers are cut.
+    /// MediaMTX is redirected to the owner and pulls from it. A change of owner disconnects the readers.
     Redirect,
-    /// From this agent, which pulls it from the owner: another owner goes unseen.
+    /// The agent pulls from the owner and serves MediaMTX. Readers do not notice a change of owner.
     Relay,
 }
 
 impl ResolverSection {
-    /// `own_rtsp`: where others reach this node's MediaMTX. `fleet`: what members let each other in by.
+    /// Starts the resolver. `own_rtsp` is the advertised address of this node's MediaMTX, and `fleet` holds the
+    /// credentials that nodes use with each other.
     ///
     /// # Errors
-    /// As [`Resolver::start`].
+    /// The same as for [`Resolver::start`].
     pub async fn start(&self, node: NodeId, own_rtsp: String, fleet: Credentials) -> Result<Resolver, ResolverError> {
         Resolver::start(ResolverSettings { listen: self.listen, node, own_rtsp, login: fleet, limits: self.limits })
             .await
@@ -43,32 +44,33 @@ impl ResolverSection {
 }
 
 impl Distribution {
-    /// For [`Resolver::relay`].
+    /// Returns the stream limit to pass to [`Resolver::relay`].
     pub fn relayed(self) -> Option<usize> {
         (self.source == Source::Relay).then_some(self.relay_max_streams)
     }
 }
 
 pub fn resolver(section: &Section<'_>) -> ResolverSection {
-    section.about("Tells MediaMTX on a distribution node where a stream lives.");
+    section.about("Tells MediaMTX on a distribution node which ingestion node owns a stream.");
     let on_loopback = |text: &str| match socket(text)? {
         address if address.ip().is_loopback() => Ok(address),
         _ => Err(format!(
-            "{text:?} is not on loopback, where only this machine's MediaMTX can ask; choose 127.0.0.1 or [::1]"
+            "{text:?} is not a loopback address: use 127.0.0.1 or [::1], so that only the local MediaMTX \
+             can connect"
         )),
     };
     let listen = section
-        .key("listen", "On loopback. The source in `mediamtx.yml` points here.")
+        .key("listen", "The loopback address on which the resolver listens. The source in `mediamtx.yml` points to it.")
         .text("127.0.0.1:8700", on_loopback);
     let hold = section
         .key(
             "hold",
-            "A question about a stream without an owner waits so long for one. MediaMTX itself gives up after 10 \
-             s.",
+            "How long a request waits for a stream that has no owner yet. MediaMTX itself gives up after 10 s.",
         )
         .duration("8s", "0s"..="9500ms");
     let connections = section
-        .key("max_connections", "Those beyond are closed at once. Three quarters of them may wait for an owner.")
+        .key("max_connections", "The maximum number of connections. Further ones are closed immediately. Up to three quarters may \
+         be waiting for an owner.")
         .integer(1024, 1..=65_536) as usize;
     ResolverSection { listen, limits: ResolverLimits { hold, connections, ..ResolverLimits::default() } }
 }
@@ -77,12 +79,12 @@ pub fn distribution(section: &Section<'_>) -> Distribution {
     let source = section
         .key(
             "source",
-            "MediaMTX pulls a stream from its owner, or the agent does and serves it: [which to \
-             choose](../guide/cameras.md#redirected-or-relayed). Nodes may differ.",
+            "Whether MediaMTX pulls each stream directly from its owner, or the agent relays it. See [which \
+             to choose](../guide/cameras.md#redirected-or-relayed). Nodes may use different values.",
         )
         .choice(&[("redirect", Source::Redirect), ("relay", Source::Relay)]);
     let relay_max_streams = section
-        .key("relay_max_streams", "Streams relayed at a time; further ones are redirected.")
+        .key("relay_max_streams", "The maximum number of streams relayed at once. Further streams are redirected.")
         .integer(500, 1..=10_000) as usize;
     Distribution { source, relay_max_streams }
 }

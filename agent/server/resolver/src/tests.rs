@@ -1,4 +1,4 @@
-//! The resolver by raw TCP, and between real servers in `tests/between_real_servers.rs`.
+//! Tests of the resolver over raw TCP. `tests/between_real_servers.rs` tests it with real MediaMTX servers.
 
 use mtxfleet_test_support::real_server::{RealServer, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -22,7 +22,7 @@ fn owner(stream: &str, node_name: &str, rtsp: &str) -> (StreamName, StreamOwner)
     )
 }
 
-/// The same, as its agent tells of a server that speaks TLS only.
+/// Like `owner`, for a server that is reported to accept only TLS.
 fn through_tls(stream: &str, node_name: &str, rtsp: &str) -> (StreamName, StreamOwner) {
     let (stream, owner) = owner(stream, node_name, rtsp);
     (stream, StreamOwner { tls: true, ..owner })
@@ -52,11 +52,11 @@ fn describe(path: &str) -> String {
     format!("DESCRIBE rtsp://127.0.0.1:8700/{path} RTSP/1.0\r\nCSeq: 2\r\nAccept: application/sdp\r\n\r\n")
 }
 
-/// One answer, as far as it goes: empty when the connection was closed without one.
+/// Reads one response. The result is empty if the connection closes without one.
 async fn answer(stream: &mut TcpStream) -> String {
     let mut answer = Vec::new();
     while !answer.ends_with(b"\r\n\r\n") {
-        // A close with unread bytes on the other side is a reset here.
+        // If the peer closes with unread data, the read fails with a reset.
         if !matches!(stream.read_buf(&mut answer).await, Ok(1..)) {
             break;
         }
@@ -84,13 +84,13 @@ async fn a_question_about_a_known_stream_is_answered_with_its_owner() {
     let found = ask(&mut client, &describe("site/cam1")).await;
     assert!(found.starts_with("RTSP/1.0 302 Found\r\nCSeq: 2\r\n"), "{found}");
     assert!(found.contains(&format!("\r\nLocation: rtsp://{first}/site/cam1?pull=d1\r\n")), "{found}");
-    // On the same connection, with a query, a slash at the end, letters in hexadecimal.
+    // Reuse the connection, with a query string, a trailing slash and percent-encoding.
     for path in ["cam2?user=x", "cam2/", "%63am2"] {
         let found = ask(&mut client, &describe(path)).await;
         assert!(found.contains(&format!("\r\nLocation: rtsp://{second}/cam2?pull=d1\r\n")), "{found}");
     }
     assert_eq!(resolver.counters(), ResolverCounters { redirects: 4, ..Default::default() });
-    assert_eq!([resolver.has_sent(), resolver.has_sent()], [true, false], "told once");
+    assert_eq!([resolver.has_sent(), resolver.has_sent()], [true, false], "reading the flag should clear it");
 }
 
 #[tokio::test]
@@ -113,12 +113,12 @@ async fn a_held_question_is_answered_as_soon_as_the_owner_is_known() {
     let (mut first, mut other) = (connect(&resolver).await, connect(&resolver).await);
     first.write_all(describe("cam1").as_bytes()).await.unwrap();
     other.write_all(describe("cam2").as_bytes()).await.unwrap();
-    wait_for("two held questions", async || resolver.counters().holding == 2).await;
+    wait_for("two held requests", async || resolver.counters().holding == 2).await;
     let at = having_all().await;
     resolver.set_owners(vec![owner("cam1", "i1", &at)]);
     assert!(answer(&mut first).await.contains(&format!("rtsp://{at}/cam1")));
-    wait_for("one held question", async || resolver.counters().holding == 1).await;
-    // An owner that is this node itself does not end the wait, nor one that is dead; another one does.
+    wait_for("one held request", async || resolver.counters().holding == 1).await;
+    // Neither this node nor an unreachable owner ends the wait. A reachable owner does.
     resolver.set_owners(vec![owner("cam2", "d1", "127.10.0.9:8554")]);
     resolver.set_owners(vec![owner("cam2", "i1", "127.10.0.1:8554")]);
     let early = tokio::time::timeout(Duration::from_millis(200), answer(&mut other)).await;
@@ -128,12 +128,12 @@ async fn a_held_question_is_answered_as_soon_as_the_owner_is_known() {
     assert_eq!(resolver.counters(), ResolverCounters { redirects: 2, held: 2, ..Default::default() });
 }
 
-/// Where the server of an owner answers that has every stream.
+/// Starts a mock owner that has every stream, and returns its address.
 async fn having_all() -> String {
     owning(watch::channel(true).1).await.to_string()
 }
 
-/// Answers as the server of an owner that lacks every stream until `there` says otherwise.
+/// Starts a mock owner that has every stream while `has_streams` is true, and none otherwise.
 async fn owning(there: watch::Receiver<bool>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -156,7 +156,7 @@ async fn a_question_waits_for_an_owner_that_has_just_lost_the_stream() {
     resolver.set_owners(vec![owner("cam1", "i1", &at)]);
     let mut client = connect(&resolver).await;
     client.write_all(describe("cam1").as_bytes()).await.unwrap();
-    wait_for("a held question", async || resolver.counters().holding == 1).await;
+    wait_for("a held request", async || resolver.counters().holding == 1).await;
     assert!(!resolver.has_sent());
     there.send_replace(true);
     assert!(answer(&mut client).await.contains(&format!("rtsp://{at}/cam1")));
@@ -220,16 +220,16 @@ async fn a_stream_that_goes_through_the_agents_tls_is_carried_until_it_ends() {
     let pull = TcpStream::connect(tunnel).await.unwrap();
     assert!(resolver.carries_streams());
     drop(pull);
-    wait_for("the tunnel's end", async || !resolver.carries_streams()).await;
+    wait_for("the tunnel to close", async || !resolver.carries_streams()).await;
 }
 
-/// Its agent says that it speaks TLS only, or is of a release that does not say so.
+/// Covers both an owner whose agent reports that it requires TLS and one from an older release that does not.
 #[tokio::test]
 async fn no_password_is_sent_in_clear_to_an_owner_that_speaks_tls_only() {
     let resolver = start(|limits| limits.hold = Duration::from_millis(100)).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap().to_string();
-    // Hangs up on everybody, as a server of TLS does on who begins with anything else than a handshake.
+    // Disconnect every client, as a TLS server does when the first bytes are not a handshake.
     let (hears, mut heard) = tokio::sync::mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
@@ -246,7 +246,7 @@ async fn no_password_is_sent_in_clear_to_an_owner_that_speaks_tls_only() {
 
     let all = std::iter::from_fn(|| heard.try_recv().ok());
     let (handshakes, in_clear): (Vec<_>, Vec<_>) = all.partition(|begins| begins.starts_with('\u{16}'));
-    // Whoever hangs up is asked whether it speaks TLS.
+    // An owner that disconnects is then probed for TLS.
     assert!(!handshakes.is_empty(), "{in_clear:?}");
     let says_nothing = |begins: &String| begins.starts_with("OPTIONS ") && !begins.contains("Authorization");
     assert!(!in_clear.is_empty() && in_clear.iter().all(says_nothing), "{in_clear:?}");
@@ -265,7 +265,7 @@ async fn the_server_of_a_dead_node_is_pointed_at_only_while_it_has_the_stream() 
     let mut client = connect(&resolver).await;
     assert!(
         ask(&mut client, &describe("cam1")).await.contains(&format!("rtsp://{alive}/cam1")),
-        "only its agent is away"
+        "only the agent is down, so MediaMTX still serves the stream"
     );
     assert!(ask(&mut client, &describe("cam2")).await.starts_with("RTSP/1.0 404"));
 }
@@ -312,13 +312,13 @@ async fn a_client_that_leaves_frees_its_place() {
     let resolver = start(|limits| (limits.hold, limits.held_per_stream) = (Duration::from_secs(60), 1)).await;
     let mut first = connect(&resolver).await;
     first.write_all(describe("cam1").as_bytes()).await.unwrap();
-    wait_for("a held question", async || resolver.counters().holding == 1).await;
+    wait_for("a held request", async || resolver.counters().holding == 1).await;
     let mut second = connect(&resolver).await;
     assert!(ask(&mut second, &describe("cam1")).await.starts_with("RTSP/1.0 503"));
     drop(first);
-    wait_for("the place's end", async || resolver.counters().holding == 0).await;
+    wait_for("the slot to be released", async || resolver.counters().holding == 0).await;
     second.write_all(describe("cam1").as_bytes()).await.unwrap();
-    wait_for("a held question again", async || resolver.counters().holding == 1).await;
+    wait_for("another held request", async || resolver.counters().holding == 1).await;
     assert_eq!(resolver.counters(), ResolverCounters { held: 2, holding: 1, refused_held: 1, ..Default::default() });
 }
 
@@ -361,7 +361,7 @@ async fn garbage_is_refused_and_counted() {
         assert!(is_closed(&mut client).await);
     }
     assert_eq!(resolver.counters(), ResolverCounters { refused_garbage: 7, ..Default::default() });
-    // A method that has no place here is no garbage.
+    // An unsupported method is still valid RTSP.
     let said = ask(&mut connect(&resolver).await, "PLAY rtsp://h/cam1 RTSP/1.0\r\nCSeq: 9\r\n\r\n").await;
     assert!(said.starts_with("RTSP/1.0 405 Method Not Allowed\r\nCSeq: 9\r\n"), "{said}");
 }
@@ -376,16 +376,16 @@ async fn an_oversize_request_is_refused_at_its_bound() {
     ];
     for (number, request) in requests.iter().enumerate() {
         let mut client = connect(&resolver).await;
-        // It may be closed before all is written.
+        // The server may close the connection before everything is written.
         let _ = client.write_all(request.as_bytes()).await;
         while !is_closed(&mut client).await {}
         assert_eq!(resolver.counters(), ResolverCounters { refused_oversize: number as u64 + 1, ..Default::default() });
     }
-    // More while a question is held counts the same.
+    // Excess data sent while a request is held counts as oversize too.
     let resolver = start(|limits| limits.hold = Duration::from_secs(60)).await;
     let mut client = connect(&resolver).await;
     client.write_all(describe("cam1").as_bytes()).await.unwrap();
-    wait_for("a held question", async || resolver.counters().holding == 1).await;
+    wait_for("a held request", async || resolver.counters().holding == 1).await;
     let _ = client.write_all(&[b'x'; 100_000]).await;
     while !is_closed(&mut client).await {}
     let expected = ResolverCounters { held: 1, refused_oversize: 1, ..Default::default() };
@@ -406,14 +406,14 @@ async fn a_slow_client_is_closed_however_often_it_sends_a_byte() {
     assert!(is_closed(&mut client).await);
     assert!(started.elapsed() < Duration::from_secs(5));
     assert_eq!(resolver.counters(), ResolverCounters { refused_slow: 1, ..Default::default() });
-    // One that says nothing at all goes too, uncounted.
+    // A client that sends nothing is disconnected too, but not counted.
     assert!(is_closed(&mut connect(&resolver).await).await);
     assert_eq!(resolver.counters().refused_slow, 1);
 }
 
 #[tokio::test]
 async fn a_thousand_connections_leave_room_for_no_more_than_the_limit_and_harm_nothing() {
-    // However long a busy machine takes to connect them all, none of the first leaves meanwhile.
+    // Use long timeouts, so that no early connection expires while a busy machine opens the rest.
     let (hold, request_time, connections) = (Duration::from_secs(60), Duration::from_secs(60), 200);
     let resolver = start(|limits| *limits = ResolverLimits { hold, request_time, connections, ..*limits }).await;
     let at = having_all().await;
@@ -421,7 +421,7 @@ async fn a_thousand_connections_leave_room_for_no_more_than_the_limit_and_harm_n
     let mut clients = Vec::new();
     for number in 0..1000 {
         let mut client = connect(&resolver).await;
-        // Those over the limit may be closed already.
+        // Connections over the limit may already be closed.
         let _ = client.write_all(describe(&format!("nobody/{number}")).as_bytes()).await;
         clients.push(client);
     }
@@ -430,9 +430,9 @@ async fn a_thousand_connections_leave_room_for_no_more_than_the_limit_and_harm_n
         counters.refused_connections == 800 && counters.holding + counters.refused_held == 200
     })
     .await;
-    assert_eq!(resolver.counters().holding, 150, "some room is left for others");
+    assert_eq!(resolver.counters().holding, 150, "a quarter of the connections should not be held");
     drop(clients);
-    wait_for("room again", async || resolver.counters().holding == 0).await;
+    wait_for("the slots to be released", async || resolver.counters().holding == 0).await;
     let mut found = String::new();
     wait_for("an answer", async || {
         found = ask(&mut connect(&resolver).await, &describe("cam1")).await;
@@ -457,7 +457,7 @@ async fn dropping_it_closes_every_connection() {
     let resolver = start(|limits| limits.hold = Duration::from_secs(60)).await;
     let mut client = connect(&resolver).await;
     client.write_all(describe("cam1").as_bytes()).await.unwrap();
-    wait_for("a held question", async || resolver.counters().holding == 1).await;
+    wait_for("a held request", async || resolver.counters().holding == 1).await;
     let address = resolver.local_addr();
     drop(resolver);
     assert!(is_closed(&mut client).await);

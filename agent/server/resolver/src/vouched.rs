@@ -1,4 +1,4 @@
-//! An owner that is read through TLS, with the certificate that gossip names.
+//! TLS connections to an owner, with the certificate pinned to the fingerprint that the owner advertises in gossip.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,12 +9,12 @@ use mtxfleet_node::effect::StreamOwner;
 use tokio::net::TcpStream;
 use tokio_util::io::InspectReader;
 
-/// A machine that is gone refuses nobody.
+/// A machine that is down does not refuse connections, so only a timeout detects it.
 const CONNECT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Vouched {
-    /// `host:port`.
+    /// The `host:port` of the owner's RTSPS server.
     pub address: String,
     fingerprint: String,
 }
@@ -29,7 +29,8 @@ impl Vouched {
         Tls::new(&Trust::Certificate(self.fingerprint.clone()), "localhost").map_err(io::Error::other)
     }
 
-    /// A port of this machine that carries one plain connection there. `kept` is dropped when that ends.
+    /// Opens a local port that tunnels one plain connection to the owner over TLS. `guard` is dropped when the tunnel
+    /// closes.
     pub(super) async fn tunnel(&self, kept: impl Send + Unpin + 'static) -> io::Result<SocketAddr> {
         let server = tokio::time::timeout(CONNECT, TcpStream::connect(&self.address)).await??;
         server.set_nodelay(true)?;

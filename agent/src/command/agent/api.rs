@@ -1,4 +1,5 @@
-//! The parts that face people and their programs: logins, the archive, the HTTP API, webhooks, systemd.
+//! Starts the components that serve operators and client programs: authentication, the archive, the HTTP API, webhooks
+//! and systemd notifications.
 
 use std::convert::identity;
 use std::sync::Arc;
@@ -42,8 +43,8 @@ impl Api {
         let logins = Logins::start(&config).await?;
         if logins.servers.iter().any(|server| !server.has_company) {
             tracing::warn!(
-                "nobody else answers MediaMTX on this machine, which lets nobody new in while this process is away; run \
-                 `mtxfleet doorman` beside the agent"
+                "no authentication fallback is running on this machine, so MediaMTX rejects new connections \
+                 whenever the agent is down; run `mtxfleet doorman` alongside the agent"
             );
         }
         let doorman = &logins.doorman;

@@ -1,4 +1,4 @@
-//! The parts that change the configuration while the agent runs: the fleet's settings, and reloads.
+//! Starts the components that change the configuration at runtime: replication of the fleet settings, and reloads.
 
 use std::convert::identity;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub(super) struct Configuration {
 }
 
 impl Configuration {
-    /// With the fleet's settings as they are on disk.
+    /// Loads the fleet settings that were last saved to disk.
     pub(super) fn open(wiring: &Wiring) -> anyhow::Result<Self> {
         let cluster = wiring.config.cluster.clone();
         let (file, saved) = wiring.file::<Saved>(disk::FILE)?;
@@ -68,7 +68,8 @@ impl Configuration {
         }
     }
 
-    /// Once every part has said what it follows. Gives what [`Reloading::run`] takes.
+    /// Starts settings replication and returns the arguments for [`Reloading::run`]. Call this after every component
+    /// has registered its reload callbacks.
     pub(super) fn start(
         self,
         wiring: &mut Wiring,

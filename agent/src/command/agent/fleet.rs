@@ -1,4 +1,5 @@
-//! The parts that face the rest of the fleet: gossip, Redis, the cloud, the resolver, load balancers.
+//! Starts the components that communicate with the rest of the fleet: gossip, Redis, the cloud driver, the resolver and
+//! the load balancer checks.
 
 use std::convert::identity;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ impl Fleet {
         let (gossip, peers) =
             config.gossip.start(cluster.name.clone(), node.id.clone(), cluster.keys(), generation).await?;
         let facts = facts(&config, &wiring.path, gossip.advertised(), wiring.started);
-        // Whoever hears the facts knows that, too.
+        // Publish the settings report first, so that a peer that receives the node's facts already has it.
         gossip.set(OwnReport::Settings(settings)).await?;
         gossip.set(OwnReport::Facts(Box::new(facts.clone()))).await?;
 
@@ -67,7 +68,7 @@ impl Fleet {
         Ok(Self { facts, gossip, peers, registry, registry_events, cloud, resolver, balancers, polls, names })
     }
 
-    /// Last of all: it takes every part's finder.
+    /// Starts diagnostics. Call this last, because it takes the problem finders that all other components registered.
     pub(super) fn diagnostics(&self, wiring: &mut Wiring) -> Diagnostics {
         let (config, told, finders) = (&wiring.config, self.gossip.advertised(), std::mem::take(&mut wiring.finders));
         let (node, advertise) = (config.node.id.clone(), config.gossip.advertise.clone());

@@ -1,4 +1,5 @@
-//! The parts that face this node's MediaMTX: looks at it, its file, the cameras that it pulls.
+//! Starts the components that manage this node's MediaMTX: polling its API, writing its configuration file and pulling
+//! cameras.
 
 use std::convert::identity;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ impl Server {
         let (file, gone) = wiring.file("paths.json")?;
         let removed_paths = RemovedPaths::start(Arc::clone(&mediamtx), file, gone.unwrap_or_default());
 
-        // The fleet's settings may name cameras later.
+        // Start the puller on every ingestion node, because the fleet settings may add cameras later.
         let pulls_here = config.node.role == Role::Ingestion;
         let by_file = rendered.file.clone().map(|file| PathsByFile::new(file, rendered.program.clone()));
         let (pulls, pull_events) = pulls_here.then(|| Pulls::start(Arc::clone(&mediamtx), by_file)).unzip();
@@ -44,7 +45,7 @@ impl Server {
         let passwords = config.cameras.as_ref().map(|cameras| cameras.password_dir.clone());
         let inventory = inventory::Reading::of_registry(passwords.unwrap_or_default(), key);
 
-        // Its certificate is there before a file names it.
+        // Write the certificate before the MediaMTX configuration that refers to it.
         let path = wiring.path.clone();
         wiring.apply(move |config| tokens::write_down(&path, config));
         if let Some(file) = rendered.file.clone() {

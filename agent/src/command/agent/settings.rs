@@ -1,4 +1,4 @@
-//! What the configuration says, as the parts of an agent take it.
+//! Converts the configuration into the settings types that the node and the other components take.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -35,7 +35,7 @@ pub(super) fn facts(config: &Config, path: &Path, gossip: SocketAddr, started: U
     }
 }
 
-/// The node adds what its MediaMTX is seen to do.
+/// Returns the agent's TLS facts. The node later adds the TLS listeners that it observes on MediaMTX.
 fn tls(config: &Config) -> NodeTls {
     let (agent, server) =
         (Identity::of(&config.cluster.key.agent_seed()), Identity::of(&config.cluster.key.server_seed()));
@@ -46,14 +46,15 @@ fn tls(config: &Config) -> NodeTls {
     }
 }
 
-/// Empty where the unit has it.
+/// Returns the absolute path of the configuration file, or an empty string if it is the systemd unit's default path.
 fn config_file(path: &Path) -> String {
     let is_usual = path == Path::new("/etc/mtxfleet").join(unit(path)).join("agent.toml");
     let whole = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     if is_usual { String::new() } else { whole.display().to_string() }
 }
 
-/// As `mtxfleet init --beside` sets a machine's second node up: its configuration is in a folder of its own.
+/// Returns the systemd instance name, or an empty string for the default unit. `mtxfleet init --beside` puts a
+/// machine's second node in a subdirectory with that name.
 fn unit(path: &Path) -> String {
     let unit = path.strip_prefix("/etc/mtxfleet").ok().and_then(Path::parent);
     unit.map(|unit| unit.display().to_string()).unwrap_or_default()
@@ -84,7 +85,7 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
         },
         orchestrator: config.orchestrator(),
         controls,
-        // Without orchestrators it is only told to end drained instances, and a dry run does not.
+        // Without an orchestrator the driver only terminates drained instances, which a dry run must not do.
         cloud: config
             .cloud
             .as_ref()
@@ -96,7 +97,7 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
         expected: Expected {
             resolver: config.resolver.listen,
             others: config.gossip.seeds.iter().any(|seed| *seed != config.gossip.advertise),
-            // A name may lead here, too.
+            // Only IP addresses count, because a host name might resolve to this machine.
             elsewhere: config
                 .gossip
                 .seeds
@@ -110,7 +111,7 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
     }
 }
 
-/// What this agent and its MediaMTX show to whoever comes through TLS, often the same.
+/// Returns the certificate files that the agent and MediaMTX present to TLS clients. They often share one file.
 pub(super) fn certificate_files(config: &Config) -> BTreeSet<PathBuf> {
     let api = config.http.tls.as_ref().map(|(_, files)| files.certificate.clone());
     let rendered = &config.mediamtx.rendered;
@@ -146,7 +147,7 @@ mod tests {
             let config = Config::parse(text, "/etc/mtxfleet/agent.toml").expect("valid");
             certificate_files(&config).iter().map(|file| file.display().to_string()).collect::<Vec<_>>()
         };
-        assert_eq!(files(example), ["/etc/mtxfleet/tls.crt"], "one for both");
+        assert_eq!(files(example), ["/etc/mtxfleet/tls.crt"], "a shared certificate is listed once");
         let two = example.replacen("\"tls.crt\"", "\"rtsps.crt\"", 1);
         assert_eq!(files(&two), ["/etc/mtxfleet/rtsps.crt", "/etc/mtxfleet/tls.crt"]);
 

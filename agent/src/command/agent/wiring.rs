@@ -1,4 +1,5 @@
-//! What every part of an agent is started with, and where it enters what it tells the node, counts, finds wrong, and follows.
+//! Shared state for starting the agent's components. Each component registers its event stream, metrics, problem
+//! finders and reload callbacks with [`Wiring`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::node::effect::Pace;
 use crate::node::event::Event;
 
 pub(super) struct Wiring {
-    /// As it was at the start.
+    /// The configuration at startup. Reloads do not update this field.
     pub config: Arc<Config>,
     pub path: PathBuf,
     pub clock: Clock,
@@ -30,14 +31,14 @@ pub(super) struct Wiring {
     pub metrics: Arc<Metrics>,
     pub snapshot: watch::Sender<Arc<Snapshot>>,
     pub pace: watch::Sender<Pace>,
-    /// The fleet's settings; `None`: not known.
+    /// The text of the fleet settings, or `None` if this node has not received them yet.
     pub fleets: watch::Sender<Option<Arc<str>>>,
-    /// MediaMTX's file, where the agent writes it, lacks the users of the configuration.
+    /// True while the agent has yet to write the configured users to the MediaMTX configuration file that it manages.
     pub unwritten: watch::Sender<bool>,
     pub events: Events,
-    /// For the verdict.
+    /// Sources of the problems that appear in the health summary.
     pub finders: Vec<Finder>,
-    /// Told of another configuration, in this order.
+    /// Callbacks that receive each reloaded configuration, in this order.
     pub followers: Vec<Follower>,
 }
 
@@ -63,43 +64,44 @@ impl Wiring {
         })
     }
 
-    /// A file of the state folder, and what it holds; when that cannot be read it is said, and nothing is held.
+    /// Opens a file in the state directory and loads its contents. If loading fails, logs the error and returns `None`
+    /// as the contents.
     pub(super) fn file<T>(&self, name: &str) -> anyhow::Result<(StateFile<T>, Option<T>)>
     where
         T: Serialize + DeserializeOwned + Send + 'static,
     {
         let file = StateFile::open(&self.state, name)?;
         let held = file.load().unwrap_or_else(|error| {
-            tracing::error!(error = %with_causes(&error), "no saved state; repair the file, or remove it");
+            tracing::error!(error = %with_causes(&error), "cannot load saved state; repair or remove the file");
             None
         });
         Ok((file, held))
     }
 
-    /// The node hears what comes there.
+    /// Forwards each message from the receiver to the node as an event.
     pub(super) fn hear<T: Send + 'static>(&mut self, mut news: mpsc::Receiver<T>, event: fn(T) -> Event) {
         self.events.push(stream::poll_fn(move |context| news.poll_recv(context)).map(event).boxed());
     }
 
-    /// The same, of what is sent here; so many wait.
+    /// Creates a channel with the given capacity whose messages reach the node as events.
     pub(super) fn tell<T: Send + 'static>(&mut self, waiting: usize, event: fn(T) -> Event) -> mpsc::Sender<T> {
         let (tell, news) = mpsc::channel(waiting);
         self.hear(news, event);
         tell
     }
 
-    /// With each later configuration.
+    /// Calls `hook` after each reload.
     pub(super) fn follow(&mut self, follower: impl Fn(&Config) + Send + Sync + 'static) {
         self.followers.push(Box::new(follower));
     }
 
-    /// With this one, and each later one.
+    /// Calls `hook` now and after each reload.
     pub(super) fn apply(&mut self, follower: impl Fn(&Config) + Send + Sync + 'static) {
         follower(&self.config);
         self.follow(follower);
     }
 
-    /// A part of the configuration, as it is now and later.
+    /// Returns a watch channel that tracks one part of the configuration across reloads.
     pub(super) fn watch<T: Send + Sync + 'static>(&mut self, part: fn(&Config) -> T) -> watch::Receiver<T> {
         let (tell, told) = watch::channel(part(&self.config));
         self.follow(move |config| _ = tell.send_replace(part(config)));

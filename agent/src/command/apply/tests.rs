@@ -1,4 +1,4 @@
-//! Against agents that only know how to be drained, and take their settings when they are.
+//! Tests `mtxfleet apply` against mock agents that apply their pending settings as soon as they are drained.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,20 +13,21 @@ use serde_json::Value;
 use super::*;
 use crate::command::exit::{Ended, Exit};
 
-/// Nodes by name, and what was ordered.
+/// The mock fleet: its nodes and the requests that they received.
 #[derive(Default)]
 struct Fleet {
     nodes: Vec<Node>,
     orders: Vec<String>,
-    /// Drains are refused from now on.
+    /// If true, drain requests are refused.
     refuses: bool,
-    /// Its agents are of a release that did not ask who orders a drain, nor say it.
+    /// If true, the agents run an older release that neither accepts nor reports `ordered_by`.
     is_old: bool,
-    /// The agent that is asked starts anew after so many answers, in which nothing waits yet: it fails once, and then has heard nobody.
+    /// The contacted agent restarts after this many responses, none of which shows pending settings. It then fails
+    /// once, and knows no peers in its next response.
     restarts_after: Option<i32>,
 }
 
-/// Why a node was drained, and by whom, as its agent says.
+/// The reason and requester of a drain, as the agent reports them.
 type Drained<T> = (T, Option<OrderedBy>);
 
 struct Node {
@@ -34,9 +35,9 @@ struct Node {
     http: String,
     load: LoadReport,
     drained: Option<Drained<String>>,
-    /// So many answers say that its drain is under way.
+    /// The number of responses that still show the drain in progress.
     drains_for: u32,
-    /// So many answers of its agent say nothing of it: that has only started.
+    /// The number of responses that have no load report, as if the agent had just started.
     starts_for: u32,
 }
 
@@ -85,12 +86,12 @@ impl Node {
     }
 }
 
-/// The agent of the node with this number.
+/// Starts the mock agent of node `number` and returns its URL.
 async fn serve(fleet: Shared, number: usize) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = format!("http://{}", listener.local_addr().expect("bound"));
     let drain = get(move |State(fleet): State<Shared>| async move {
-        let node = &mut fleet.lock().expect("whole").nodes[number];
+        let node = &mut fleet.lock().expect("not poisoned").nodes[number];
         let mut drain = node.drain();
         if node.drains_for > 0 {
             node.drains_for -= 1;
@@ -99,15 +100,15 @@ async fn serve(fleet: Shared, number: usize) -> String {
         drain.map_or_else(|| StatusCode::NOT_FOUND.into_response(), |drain| Json(drain).into_response())
     });
     let drain = drain.post(move |State(fleet): State<Shared>, Json(order): Json<Value>| async move {
-        let mut fleet = fleet.lock().expect("whole");
+        let mut fleet = fleet.lock().expect("not poisoned");
         if fleet.refuses {
             return (StatusCode::CONFLICT, Json(DrainRefusal::NoRegistry)).into_response();
         }
         if fleet.is_old && order.get("ordered_by").is_some() {
             return StatusCode::BAD_REQUEST.into_response();
         }
-        let order: DrainOrder = serde_json::from_value(order).expect("an order");
-        assert!(order.keep, "its machine is to stay");
+        let order: DrainOrder = serde_json::from_value(order).expect("a valid request");
+        assert!(order.keep, "the drain must keep the machine");
         let ordered_by = (!fleet.is_old).then_some(order.ordered_by);
         let node = &mut fleet.nodes[number];
         (node.load.state, node.load.waiting_settings) = (NodeState::Offline, 0);
@@ -117,7 +118,7 @@ async fn serve(fleet: Shared, number: usize) -> String {
         (StatusCode::ACCEPTED, Json(view)).into_response()
     });
     let drain = drain.delete(move |State(fleet): State<Shared>| async move {
-        let mut fleet = fleet.lock().expect("whole");
+        let mut fleet = fleet.lock().expect("not poisoned");
         let node = &mut fleet.nodes[number];
         node.load.state = NodeState::Active;
         let (said, view) = (format!("undrain {}", node.id), node.drain());
@@ -125,7 +126,7 @@ async fn serve(fleet: Shared, number: usize) -> String {
         Json(view).into_response()
     });
     let all = async |State(fleet): State<Shared>| -> Response {
-        let mut fleet = fleet.lock().expect("whole");
+        let mut fleet = fleet.lock().expect("not poisoned");
         let mut members: Vec<MemberView> = fleet.nodes.iter().map(Node::member).collect();
         fleet.restarts_after = fleet.restarts_after.map(|answers| answers - 1);
         match fleet.restarts_after {
@@ -137,7 +138,7 @@ async fn serve(fleet: Shared, number: usize) -> String {
         Json(FleetView { cluster: "a".to_owned(), seen_by, at: UnixMillis(1), members }).into_response()
     };
     let one = move |State(fleet): State<Shared>| async move {
-        let node = &mut fleet.lock().expect("whole").nodes[number];
+        let node = &mut fleet.lock().expect("not poisoned").nodes[number];
         let load = (node.starts_for == 0).then(|| node.load.clone());
         node.starts_for = node.starts_for.saturating_sub(1);
         Json(MemberView { load, ..node.member() })
@@ -148,7 +149,7 @@ async fn serve(fleet: Shared, number: usize) -> String {
     address
 }
 
-/// Nodes with so many settings that wait, and how they were drained.
+/// Creates a mock fleet from each node's number of pending settings and its existing drain, if any.
 async fn fleet(nodes: &[(u32, Option<Drained<&str>>)]) -> Shared {
     let fleet = Shared::default();
     for (number, (waiting_settings, drained)) in nodes.iter().enumerate() {
@@ -163,17 +164,17 @@ async fn fleet(nodes: &[(u32, Option<Drained<&str>>)]) -> Shared {
         let id = NodeId::new(format!("d{number}")).expect("valid");
         let drained = drained.map(|(reason, ordered_by)| (reason.to_owned(), ordered_by));
         let node = Node { id, http, load, drained, drains_for: 0, starts_for: 0 };
-        fleet.lock().expect("whole").nodes.push(node);
+        fleet.lock().expect("not poisoned").nodes.push(node);
     }
     fleet
 }
 
 async fn run(fleet: &Shared, nodes: &[&str]) -> (anyhow::Result<()>, Vec<String>) {
-    let agent = fleet.lock().expect("whole").nodes[0].http.clone();
+    let agent = fleet.lock().expect("not poisoned").nodes[0].http.clone();
     let nodes = nodes.iter().map(|node| NodeId::new(*node).expect("valid")).collect();
     let access = AgentAccess { agent: Some(agent), token_file: None };
     let done = Apply { nodes, force: false, json: true, looks: 2, access }.run().await;
-    (done, std::mem::take(&mut fleet.lock().expect("whole").orders))
+    (done, std::mem::take(&mut fleet.lock().expect("not poisoned").orders))
 }
 
 #[tokio::test]
@@ -191,7 +192,7 @@ async fn nodes_whose_settings_wait_are_drained_and_brought_back_one_after_the_ot
 async fn a_drain_that_it_began_and_that_is_not_over_yet_is_waited_for() {
     let fleet = fleet(&[(0, Some((REASON, Some(OrderedBy::Apply))))]).await;
     {
-        let node = &mut fleet.lock().expect("whole").nodes[0];
+        let node = &mut fleet.lock().expect("not poisoned").nodes[0];
         (node.load.state, node.drains_for) = (NodeState::Draining, 2);
     }
     let (done, orders) = run(&fleet, &[]).await;
@@ -202,7 +203,7 @@ async fn a_drain_that_it_began_and_that_is_not_over_yet_is_waited_for() {
 #[tokio::test]
 async fn what_was_stopped_goes_on_where_it_was_and_an_operators_drain_stays() {
     let by = |by| Some((REASON, by));
-    // An operator may give any reason.
+    // An operator's drain may have the same reason text as this command's.
     let drained = [by(Some(OrderedBy::Operator)), by(Some(OrderedBy::Apply)), Some(("new kernel", None)), by(None)];
     let fleet = fleet(&drained.map(|drained| (0, drained))).await;
     let (done, orders) = run(&fleet, &[]).await;
@@ -213,8 +214,8 @@ async fn what_was_stopped_goes_on_where_it_was_and_an_operators_drain_stays() {
 #[tokio::test]
 async fn a_node_that_serves_again_is_not_said_to_stay_drained() {
     let fleet = fleet(&[(0, None), (0, Some(("new kernel", None)))]).await;
-    let http = |number: usize| fleet.lock().expect("whole").nodes[number].http.clone();
-    for (agent, said) in [(http(0), "d serves again"), (http(1), "d is drained by somebody else")] {
+    let http = |number: usize| fleet.lock().expect("not poisoned").nodes[number].http.clone();
+    for (agent, said) in [(http(0), "d is back in service"), (http(1), "d remains drained")] {
         let agent = Api::new(&AgentAccess { agent: Some(agent), token_file: None }).expect("made");
         let words = left_alone(&agent, &NodeId::new("d").expect("valid")).await;
         assert!(words.starts_with(said), "{words}");
@@ -224,7 +225,7 @@ async fn a_node_that_serves_again_is_not_said_to_stay_drained() {
 #[tokio::test]
 async fn agents_of_the_release_before_are_drained_and_brought_back_too() {
     let fleet = fleet(&[(1, None)]).await;
-    fleet.lock().expect("whole").is_old = true;
+    fleet.lock().expect("not poisoned").is_old = true;
     let (done, orders) = run(&fleet, &[]).await;
     done.expect("applied");
     assert_eq!(orders, ["drain d0", "undrain d0"]);
@@ -236,16 +237,16 @@ async fn only_nodes_that_are_named_are_touched_and_a_refusal_ends_it() {
     let (done, orders) = run(&fleet, &["d1"]).await;
     done.expect("applied");
     assert_eq!(orders, ["drain d1", "undrain d1"]);
-    fleet.lock().expect("whole").refuses = true;
+    fleet.lock().expect("not poisoned").refuses = true;
     let (done, orders) = run(&fleet, &[]).await;
-    let refusal = done.expect_err("refused").downcast::<Ended>().expect("by the rules");
+    let refusal = done.expect_err("refused").downcast::<Ended>().expect("the error has an exit code");
     assert_eq!((refusal.exit, orders.len()), (Exit::Refused, 0), "{refusal}");
 }
 
 #[tokio::test]
 async fn an_agent_that_starts_anew_while_it_is_asked_for_the_fleet_is_waited_for_and_so_is_what_it_hears() {
     let fleet = fleet(&[(0, None), (1, None)]).await;
-    fleet.lock().expect("whole").restarts_after = Some(1);
+    fleet.lock().expect("not poisoned").restarts_after = Some(1);
     let (done, orders) = run(&fleet, &[]).await;
     done.expect("applied");
     assert_eq!(orders, ["drain d1", "undrain d1"]);
@@ -254,7 +255,7 @@ async fn an_agent_that_starts_anew_while_it_is_asked_for_the_fleet_is_waited_for
 #[tokio::test]
 async fn an_agent_that_has_only_started_when_its_turn_comes_is_waited_for() {
     let fleet = fleet(&[(0, None), (1, None)]).await;
-    fleet.lock().expect("whole").nodes[1].starts_for = 2;
+    fleet.lock().expect("not poisoned").nodes[1].starts_for = 2;
     let (done, orders) = run(&fleet, &[]).await;
     done.expect("applied");
     assert_eq!(orders, ["drain d1", "undrain d1"]);

@@ -1,4 +1,5 @@
-//! What a fleet begins with: its settings, in which nobody gets in without a login.
+//! Creates the initial settings of a new fleet. They contain generated tokens and, unless `--open` is given, require
+//! authentication.
 
 use std::path::Path;
 
@@ -12,19 +13,21 @@ use crate::command::user;
 use crate::config::{Config, password};
 use crate::edge::settings::disk::FIRST;
 
-/// Both are to be seen at work at once, and replaced by users of one's own.
+/// Two starter users and their permissions, so that a new fleet works immediately. Operators are expected to replace
+/// them.
 const LOGINS: [(&str, [&[&str]; 3]); 2] = [("camera", [&["*"], &[], &[]]), ("viewer", [&[], &["*"], &["*"]])];
 
-/// The fleet's first settings, and what is shown once of them.
+/// The initial fleet settings, with the generated passwords that `init` prints once.
 pub(super) struct First {
     pub text: String,
-    /// User and password of a camera and of a viewer; none where everybody gets in, or they were shown already.
+    /// The user names and passwords of the camera and the viewer. Empty if the fleet is open or an earlier run printed
+    /// them.
     logins: Vec<(&'static str, String)>,
     open: bool,
 }
 
 impl First {
-    /// Those that lie in `folder` are taken over.
+    /// Generates the settings, or reuses the settings file that is already in `dir`.
     pub(super) fn new(folder: &Path, own: &InitKeys, open: bool) -> anyhow::Result<Self> {
         if let Some(text) = folder::secret(folder, FIRST)? {
             return Ok(Self { text, logins: Vec::new(), open });
@@ -53,7 +56,8 @@ impl First {
         Ok(Self { text: document.to_string(), logins, open })
     }
 
-    /// With what to type in. Of a fleet whose other nodes are not there yet, this one has to do.
+    /// Returns example URLs for a camera and a viewer. The URLs point at this node, because a new fleet has no other
+    /// nodes yet.
     pub(super) fn told(&self, config: &Config) -> String {
         let here = config.mediamtx.advertised_rtsp(&config.node.advertise);
         let camera = if config.node.role == Role::Ingestion { here.as_str() } else { "INGESTION-NODE:8554" };
@@ -62,11 +66,12 @@ impl First {
             None => format!("rtsp://{at}/cam1"),
         };
         if !self.open && self.logins.is_empty() {
-            return "\nNobody gets in without a login: `mtxfleet user add` makes some, once it runs.\n".to_owned();
+            return "\nAuthentication is required. Once the node is running, create users with `mtxfleet user add`.\n".to_owned();
         }
         let how = match self.open {
-            true => "Anybody may publish and watch; `mtxfleet close` changes that:",
-            false => "Nobody gets in without a login. These two are shown this once; `mtxfleet user add` makes others:",
+            true => "Anyone can publish and watch. Run `mtxfleet close` to require authentication.",
+            false => "Authentication is required. These passwords are shown only once. Create more users with \
+             `mtxfleet user add`.",
         };
         let (publishes, watches) = (url(camera, self.logins.first()), url(&here, self.logins.last()));
         format!("\n{how}\n  a camera publishes to  {publishes}\n  a viewer reads from    {watches}\n")

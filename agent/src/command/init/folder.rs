@@ -1,4 +1,5 @@
-//! The folder of a node's configuration: secrets that lie there are taken over, and no file that is there is written to.
+//! Writes a node's files to its configuration directory with the right owner and permissions. Existing secrets are
+//! reused, and no existing file is overwritten.
 
 use std::fs::Permissions;
 use std::io::{ErrorKind, Write as _};
@@ -9,12 +10,12 @@ use anyhow::{Context as _, bail};
 use mtxfleet_wire::text_of;
 use rustix::fs::OFlags;
 
-/// For whom a file is, beside root.
+/// The accounts other than root that may read a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Readers {
-    /// The folder's owner: the agent.
+    /// Only the directory's owner, which is the agent's account.
     Owner,
-    /// Its group as well: MediaMTX, which has a user of its own in Debian's package.
+    /// The directory's group too. In the Debian package, MediaMTX runs as a separate user in that group.
     Group,
 }
 
@@ -33,37 +34,37 @@ pub(super) struct File {
     pub(super) readers: Readers,
 }
 
-/// What it holds; `None` when there is no such file.
+/// Reads a secret file. Returns `None` if the file does not exist.
 pub(super) fn secret(folder: &Path, name: &str) -> anyhow::Result<Option<String>> {
     let path = folder.join(name);
     match std::fs::read(&path).and_then(text_of) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("{} cannot be read", path.display())),
+        Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
     }
 }
 
-/// Writes the files in this order, each whole or not at all, and gives the paths of those that are new. One that is there
-/// with the same text is taken over, so that a set-up that was cut off can be done again.
+/// Writes each file atomically, in order, and returns the paths of the new files. An existing file with identical
+/// contents is kept, so that an interrupted setup can be run again.
 ///
 /// # Errors
-/// When one is there with another text, before any is written.
+/// Fails before writing anything if a file exists with different contents.
 pub(super) fn write(folder: &Path, files: &[File]) -> anyhow::Result<Vec<PathBuf>> {
     let differs = |file: &&File| std::fs::read(folder.join(file.name)).is_ok_and(|old| old != file.text.as_bytes());
     let taken: Vec<String> =
         files.iter().filter(differs).map(|file| folder.join(file.name).display().to_string()).collect();
     if !taken.is_empty() {
         bail!(
-            "{} is there already, and nothing is written; move it away, or name another --directory",
+            "{} already exists, so nothing was written; move it or choose another --directory",
             taken.join(", ")
         );
     }
-    make(folder).with_context(|| format!("{} cannot be made", folder.display()))?;
+    make(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let mut new = Vec::new();
     for file in files {
         let path = folder.join(file.name);
         if !path.exists() {
-            write_one(folder, file, &path).with_context(|| format!("{} cannot be written", path.display()))?;
+            write_one(folder, file, &path).with_context(|| format!("cannot write {}", path.display()))?;
             new.push(path);
             continue;
         }
@@ -72,7 +73,7 @@ pub(super) fn write(folder: &Path, files: &[File]) -> anyhow::Result<Vec<PathBuf
     Ok(new)
 }
 
-/// Secrets that root has copied here become the agent's, with whose rights the rest is done.
+/// Gives the agent's account any secrets that root copied into the directory. The rest of `init` runs as that account.
 pub(super) fn hand_over(folder: &Path, names: impl Iterator<Item = &'static str>) -> anyhow::Result<()> {
     for name in names.filter(|name| folder.join(name).is_file()) {
         give_to_readers(folder, &File { name, text: String::new(), readers: Readers::Owner })?;
@@ -83,35 +84,35 @@ pub(super) fn hand_over(folder: &Path, names: impl Iterator<Item = &'static str>
 fn give_to_readers(folder: &Path, file: &File) -> anyhow::Result<()> {
     let path = folder.join(file.name);
     match take_over(folder, file, &path) {
-        // A container may have it from outside.
+        // A container may have the file mounted read-only.
         Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => Ok(()),
-        done => done.with_context(|| format!("{} cannot be given to its readers", path.display())),
+        done => done.with_context(|| format!("cannot set the owner and permissions of {}", path.display())),
     }
 }
 
-/// A new folder belongs to whom the one around it does.
+/// Creates the directory with the same owner and group as its parent.
 fn make(folder: &Path) -> std::io::Result<()> {
     if folder.is_dir() {
         return Ok(());
     }
     std::fs::DirBuilder::new().recursive(true).mode(0o750).create(folder)?;
-    // Whatever the umask: MediaMTX enters by the group.
+    // Override the umask, because MediaMTX needs group access.
     std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o750))?;
     let around = std::fs::metadata(folder.join(".."))?;
     give(&std::fs::File::open(folder)?, &around)
 }
 
-/// Copied here by root a file is closed to the agent, and with the usual rights it is open to everybody: it becomes as if it had been
-/// written here.
+/// Gives an existing file the owner and mode that a new file would get. A file that root copied here is usually either
+/// unreadable for the agent or world-readable.
 fn take_over(folder: &Path, file: &File, path: &Path) -> std::io::Result<()> {
-    // Where a link leads is somebody else's, and not for root to give away.
+    // Root must not change the owner of a symlink's target, which could be any file.
     if path.is_symlink() {
         return Ok(());
     }
     let no_link = OFlags::NOFOLLOW.bits().cast_signed();
     let there = std::fs::File::options().read(true).custom_flags(no_link).open(path)?;
     let me = rustix::process::geteuid();
-    // Nobody else can, and the unit that sets up a cloud's machine is ended if it tries.
+    // Only root can change owners. The systemd unit that sets up a cloud instance is killed if it attempts the call.
     if me.is_root() {
         give(&there, &std::fs::metadata(folder)?)?;
     }
@@ -121,7 +122,8 @@ fn take_over(folder: &Path, file: &File, path: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Beside first, and then linked to its name: that fails where a file is, and nobody sees half of one.
+/// Writes a temporary file and hard-links it to `path`. The link fails if `path` exists, and readers never see a
+/// partial file.
 fn write_one(folder: &Path, file: &File, path: &Path) -> std::io::Result<()> {
     let beside = folder.join(format!(".{}.new", file.name));
     let _ = std::fs::remove_file(&beside);

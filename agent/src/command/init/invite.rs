@@ -1,4 +1,5 @@
-//! `mtxfleet invite`: what another machine needs to join, for its `mtxfleet init --from`.
+//! `mtxfleet invite` prints the configuration and secrets that another machine passes to `mtxfleet init --from` to join
+//! the fleet.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +12,7 @@ use crate::command::api::{AgentAccess, Api};
 use crate::command::output::say;
 use crate::config::{Config, Secret};
 
-/// Sections that are alike on every node; `cameras` on those that pull them.
+/// Sections that are identical on every node. `cameras` applies only to ingestion nodes.
 const SHARED: [&str; 11] = [
     "cluster",
     "registry",
@@ -26,39 +27,40 @@ const SHARED: [&str; 11] = [
     "webhook",
 ];
 
-/// Nodes that a newcomer is told to ask at a start, beside the one that invites: one that is still there is enough.
+/// How many other nodes an invitation lists as seeds, in addition to the inviting node. One reachable seed is enough to
+/// join.
 const OTHERS_TOLD: usize = 7;
 
-/// Keys that are alike on every node, of a section that is not.
+/// Keys that are identical on every node, although the rest of their section is not.
 const SHARED_KEYS: [&str; 2] = ["balancer.names", "balancer.addresses"];
 
 #[derive(Debug, clap::Args)]
 pub struct Invite {
-    /// The configuration of this machine's agent.
+    /// Path to the configuration file of this machine's agent.
     #[arg(long, default_value = "/etc/mtxfleet/agent.toml")]
     config: PathBuf,
 }
 
 impl Invite {
     /// # Errors
-    /// When the configuration cannot be read, or is wrong.
+    /// Fails if the configuration is unreadable or invalid.
     pub async fn run(self) -> anyhow::Result<()> {
         crate::command::account::become_owner_of(&self.config)?;
         let (mut invitation, config) = invitation(&self.config)?;
         let agent = Some(format!("http://{}", local::near(config.http.listen)));
         let api = Api::new(&AgentAccess { agent, token_file: None })?;
-        // A first machine has no agent yet, perhaps, and nobody else to name.
+        // Ignore errors, because the agent on the first machine may not be running yet.
         if let Ok(fleet) = api.fleet().await {
             name_others(&mut invitation, &fleet)?;
         }
         say(format!(
-            "# What a machine needs to join: `mtxfleet init --from` takes it. It holds the fleet's secrets.\n{}",
+            "# Pass this file to `mtxfleet init --from` to join the fleet. It contains the fleet's secrets.\n{}",
             invitation.write()?
         ))
     }
 }
 
-/// So that newcomers find the fleet when the one that invited them is gone for good.
+/// Adds other live nodes as seeds, so that the new node can still find the fleet after the inviting node is removed.
 pub(super) fn name_others(invitation: &mut InitKeys, fleet: &FleetView) -> anyhow::Result<()> {
     let mut seeds: Vec<String> = invitation.seeds().into_iter().map(str::to_owned).collect();
     let living = fleet.members.iter().filter(|member| member.liveness == Liveness::Alive);
@@ -69,13 +71,15 @@ pub(super) fn name_others(invitation: &mut InitKeys, fleet: &FleetView) -> anyho
     invitation.set("gossip.seeds", seeds)
 }
 
-/// What the fleet shares, its secrets too, with this node as the first to ask; and the node's own configuration.
+/// Returns the invitation and this node's configuration. The invitation has the shared keys and secrets, and lists this
+/// node as the first seed.
 pub(super) fn invitation(config_file: &Path) -> anyhow::Result<(InitKeys, Config)> {
     let mut config = Config::load(config_file)?;
     let shown = config_file.display().to_string();
     let mut own = InitKeys::parse(&std::fs::read(config_file).and_then(text_of).with_context(|| shown.clone())?)?;
     if super::asks_who_it_is(&own) {
-        let unknown = || format!("{shown} leaves it to AWS who this machine is; set node.advertise there");
+        let unknown = || format!("cannot determine this machine's address, which {shown} leaves to AWS metadata; set node.advertise \
+         in that file");
         super::identify(&mut own).with_context(unknown)?;
         config = Config::parse(&own.write()?, &shown)?;
     }
@@ -86,7 +90,8 @@ pub(super) fn invitation(config_file: &Path) -> anyhow::Result<(InitKeys, Config
         }
     }
     let hex = |bytes: &[u8; 32]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    // As in their file: one a line. Those in the fleet's settings are heard with these.
+    // Use one token per line, as in a token file. Omit tokens from the fleet settings, which the new node receives by
+    // replication.
     let exposed = |key: &str, tokens: &[Secret]| {
         let is_own = config.own.keys.iter().any(|own| own.strip_suffix("_file").unwrap_or(own) == key);
         let tokens: Vec<&str> = tokens.iter().map(Secret::expose).collect();

@@ -1,4 +1,5 @@
-//! This machine's agent, for commands that name none: whoever may read its configuration need not repeat it.
+//! Finds the address and token of the local agent for commands that are run without `--agent`. Both come from the
+//! agent's configuration file, if the user can read it.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -8,8 +9,8 @@ use crate::config::{Config, http_of};
 
 const CONFIG: &str = "/etc/mtxfleet/agent.toml";
 
-/// Address and token of this machine's agent, which goes on while its file is refused. Where this user may read none, the
-/// address that an agent listens on by itself.
+/// Returns the local agent's URL and token. This works even if the file has errors, because the agent keeps running
+/// after a failed reload. Falls back to the default address if the file is unreadable.
 pub fn access() -> anyhow::Result<(String, Option<String>)> {
     as_owner_of(Path::new(CONFIG), || Ok(access_by(Path::new(CONFIG))))
 }
@@ -21,14 +22,14 @@ fn access_by(config: &Path) -> (String, Option<String>) {
     };
     let listen = http.as_ref().map_or(([127, 0, 0, 1], 8780).into(), |http| near(http.listen));
     let agent = format!("http://{listen}");
-    // In a closed folder it may be there.
+    // If the directory is not accessible, assume that the file exists.
     if let Some(errors) = errors.filter(|_| config.try_exists().unwrap_or(true)) {
-        eprintln!("note: {errors}\n{agent} is asked");
+        eprintln!("note: {errors}\ntrying the agent at {agent}");
     }
     (agent, http.and_then(|http| Some(http.tokens.first()?.expose().to_owned())))
 }
 
-/// Where this machine itself reaches what listens there.
+/// Returns the address at which this machine can reach a listener. A wildcard address becomes loopback.
 pub(super) fn near(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         ip if !ip.is_unspecified() => ip,
@@ -44,7 +45,7 @@ mod tests {
 
     #[test]
     fn commands_find_the_agent_beside_them_and_its_token() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let file = folder.path().join("agent.toml");
         let with = |listen: &str, more: &str| {
             let text = format!(

@@ -1,4 +1,5 @@
-//! What a machine says of itself: its name, the address by which others reach it, and whether systemd starts the servers.
+//! Detects this machine's name, reachable address and cloud instance, and whether the packaged systemd units are
+//! installed.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
 use std::path::Path;
@@ -6,24 +7,24 @@ use std::path::Path;
 use anyhow::bail;
 use mtxfleet_wire::InstanceId;
 
-/// Where Debian's package puts what starts MediaMTX again when the agent asks for it.
+/// The unit from the Debian package that restarts MediaMTX at the agent's request.
 const RESTARTS: &str = "/usr/lib/systemd/system/mediamtx-restart.path";
 
-/// Written by cloud-init for whoever asks (its documentation, "Instance metadata").
+/// The file in which cloud-init publishes instance data (see "Instance metadata" in its documentation).
 pub(super) const INSTANCE_DATA: &str = "/run/cloud-init/instance-data.json";
 
-/// Whether MediaMTX and agent run as the units of Debian's package.
+/// Returns true if the systemd units of the Debian package are installed.
 pub(super) fn has_units() -> bool {
     Path::new(RESTARTS).exists()
 }
 
-/// The machine's name, where it has one of its own; else one made of its address.
+/// Returns the host name, or a name derived from the address if the host name is unset or `localhost`.
 pub(super) fn node_id(advertise: &str) -> String {
     let name = sysinfo::System::host_name().ok().filter(|name| !name.is_empty() && name != "localhost");
     name.unwrap_or_else(|| format!("node-{}", advertise.replace(':', "-")))
 }
 
-/// Its instance and its zone, where cloud-init knows them: keys of `agent.toml`.
+/// Returns the `node.instance` and `node.zone` keys that cloud-init has values for.
 pub(super) fn of_cloud(instance_data: &Path) -> Vec<(&'static str, String)> {
     let text = std::fs::read(instance_data).unwrap_or_default();
     let known: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
@@ -33,10 +34,10 @@ pub(super) fn of_cloud(instance_data: &Path) -> Vec<(&'static str, String)> {
     both.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
 }
 
-/// The address from which this machine reaches one of `seeds`, or the only one that it has.
+/// Returns the local address that routes to one of `seeds`, or else the machine's only reachable address.
 ///
 /// # Errors
-/// When there is none, or more than one to choose from.
+/// Fails if the machine has no reachable address, or several.
 pub(super) fn address(seeds: &[&str]) -> anyhow::Result<IpAddr> {
     if let Some(ip) = seeds.iter().find_map(|seed| address_towards(seed)) {
         return Ok(ip);
@@ -50,15 +51,16 @@ pub(super) fn address(seeds: &[&str]) -> anyhow::Result<IpAddr> {
     let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = all.filter(is_reachable).partition(IpAddr::is_ipv4);
     match if v4.is_empty() { v6 } else { v4 }[..] {
         [one] => Ok(one),
-        [] => bail!("this machine has no address that others can reach; name one with --advertise"),
+        [] => bail!("this machine has no address that other machines can reach; set one with --advertise"),
         ref several => {
             let several: Vec<String> = several.iter().map(ToString::to_string).collect();
-            bail!("name the address by which other machines reach this one, with --advertise: {}", several.join(" or "))
+            bail!("this machine has several addresses; use --advertise to choose the one that other machines can \
+             reach: {}", several.join(" or "))
         }
     }
 }
 
-/// Connecting a datagram socket sends nothing: the kernel chooses the way.
+/// Returns the source address that the kernel picks for `seed`. Connecting a UDP socket sends no packets.
 fn address_towards(seed: &str) -> Option<IpAddr> {
     let seed = seed.to_socket_addrs().ok()?.next()?;
     let any: IpAddr = if seed.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -74,8 +76,8 @@ fn is_reachable(ip: &IpAddr) -> bool {
     }
 }
 
-/// Where servers for other machines listen: at the advertised address alone where this machine has it, which it has not
-/// behind an address translation; else everywhere, by the protocol that others use.
+/// Returns the IP address to listen on. This is the advertised address if the machine has it. Otherwise, as behind NAT,
+/// it is the wildcard address of the same family.
 pub(super) fn listen_at(advertise: &str) -> IpAddr {
     let address =
         advertise.parse::<IpAddr>().ok().or_else(|| (advertise, 0).to_socket_addrs().ok()?.next().map(|a| a.ip()));
@@ -86,7 +88,7 @@ pub(super) fn listen_at(advertise: &str) -> IpAddr {
     }
 }
 
-/// All addresses of this machine, of the family that it has.
+/// Returns the wildcard address for this machine's address family.
 pub(super) fn everywhere() -> IpAddr {
     match address(&[]) {
         Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
@@ -100,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_clouds_machine_knows_its_instance() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let file = folder.path().join("instance-data.json");
         assert!(of_cloud(&file).is_empty(), "no cloud");
         for (text, known) in [

@@ -1,26 +1,26 @@
-//! A part of `agent.toml` as a table, before it is whole.
+//! A partial `agent.toml` that `init` and `invite` build up key by key.
 
 use std::fmt::Write as _;
 
 use anyhow::{Context as _, bail, ensure};
 use toml::{Table, Value};
 
-/// Sections in the order in which one reads them; others follow by name.
+/// The order in which sections are written. Other sections follow alphabetically.
 const ORDER: [&str; 6] = ["node", "cluster", "gossip", "registry", "http", "mediamtx"];
 
-/// Names that `--from` and the flags share, and the keys that they stand for.
+/// Short names that a `--from` file shares with the flags, and the keys that they set.
 const SHORT: [(&str, &str); 3] = [("role", "node.role"), ("advertise", "node.advertise"), ("join", "gossip.seeds")];
 
-/// Gossip's, which whoever names a node to join may leave out.
+/// The default gossip port, used for seeds that have no port.
 const GOSSIP_PORT: u16 = 7946;
 
-/// Keys are written as `section.key`.
+/// A TOML table that is accessed by dotted keys such as `section.key`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct InitKeys(Table);
 
 impl InitKeys {
     /// # Errors
-    /// When it is no TOML; what its keys are is for the agent's own check.
+    /// Fails if the text is not valid TOML. The keys are validated later, by the agent's parser.
     pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
         let mut settings = Self(text.parse::<Table>()?);
         for (short, key) in SHORT {
@@ -32,17 +32,18 @@ impl InitKeys {
         Ok(settings)
     }
 
-    /// The sections named, of those that there are.
+    /// Keeps only the named sections.
     pub(super) fn only(mut self, sections: &[&str]) -> Self {
         self.0.retain(|section, _| sections.contains(&section));
         self
     }
 
-    /// `KEY=VALUE`; a value that TOML does not know is a text, so that nobody has to quote twice.
+    /// Sets a key from `KEY=VALUE`. A value that is not valid TOML is treated as a string, so that users need no nested
+    /// quotes.
     pub(super) fn set_text(&mut self, text: &str) -> anyhow::Result<()> {
-        let form = "write SECTION.KEY=VALUE, for example --set cluster.min_distribution=1";
+        let form = "use SECTION.KEY=VALUE, for example --set cluster.min_distribution=1";
         let (key, value) = text.split_once('=').with_context(|| format!("{text:?} has no value; {form}"))?;
-        ensure!(key.contains('.'), "{key:?} names no section; {form}");
+        ensure!(key.contains('.'), "{key:?} has no section; {form}");
         let parsed = format!("value = {value}").parse::<Table>().ok().filter(|table| table.len() == 1);
         let parsed = parsed.and_then(|mut table| table.remove("value"));
         self.set(key.trim(), parsed.unwrap_or_else(|| value.into()))
@@ -54,14 +55,14 @@ impl InitKeys {
         for section in sections.split('.').filter(|section| !section.is_empty()) {
             table = match table.entry(section).or_insert_with(|| Table::new().into()) {
                 Value::Table(inner) => inner,
-                _ => bail!("{section} is no table; write [{section}]"),
+                _ => bail!("{section} must be a table; write it as [{section}]"),
             };
         }
         table.insert(key.to_owned(), value.into());
         Ok(())
     }
 
-    /// Unless it is set.
+    /// Sets the key unless it already has a value.
     pub(super) fn fill(&mut self, key: &str, value: impl Into<Value>) -> anyhow::Result<()> {
         if self.get(key).is_none() { self.set(key, value) } else { Ok(()) }
     }
@@ -77,7 +78,7 @@ impl InitKeys {
         self.get(key)?.as_str()
     }
 
-    /// A text, or those of a list, one a line.
+    /// Returns a string value, or the elements of an array joined by newlines.
     pub(super) fn lines(&self, key: &str) -> Option<String> {
         let line = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         Some(match self.get(key)? {
@@ -95,13 +96,13 @@ impl InitKeys {
         self.0.remove(section);
     }
 
-    /// Names of nodes to join, each with its port.
+    /// Returns the addresses of the nodes to join, including ports.
     pub(super) fn seeds(&self) -> Vec<&str> {
         let seeds = self.get("gossip.seeds").and_then(Value::as_array);
         seeds.into_iter().flatten().filter_map(Value::as_str).collect()
     }
 
-    /// One text will do where a list is meant, and an address without its port.
+    /// Normalizes `gossip.seeds`. A single string becomes a list, and an address without a port gets the default port.
     pub(super) fn complete_seeds(&mut self) {
         let Some(seeds) = self.0.get_mut("gossip").and_then(|gossip| gossip.get_mut("seeds")) else { return };
         if seeds.is_str() {
@@ -114,7 +115,7 @@ impl InitKeys {
         }
     }
 
-    /// The text of a file. A section with no more than sections in it has no line of its own.
+    /// Serializes the table. A section that contains only subsections gets no header of its own.
     pub(super) fn write(&self) -> anyhow::Result<String> {
         let others = self.0.keys().map(String::as_str).filter(|section| !ORDER.contains(section));
         let mut text = String::new();
@@ -130,7 +131,7 @@ impl InitKeys {
 fn with_port(node: &str) -> String {
     match node.parse::<std::net::Ipv6Addr>() {
         Ok(ip) => format!("[{ip}]:{GOSSIP_PORT}"),
-        // An SRV name brings its port.
+        // An SRV record supplies its own port.
         Err(_) if node.starts_with('_') || node.rsplit_once(':').is_some() => node.to_owned(),
         Err(_) => format!("{node}:{GOSSIP_PORT}"),
     }

@@ -1,3 +1,5 @@
+//! Tests `mtxfleet init` and `mtxfleet invite` in temporary directories.
+
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 
 use clap::Parser as _;
@@ -41,14 +43,14 @@ fn load(folder: &Path) -> Config {
 
 #[test]
 fn an_empty_machine_is_a_node_that_passes_its_check_and_keeps_its_secrets() {
-    let all = tempfile::tempdir().expect("a folder");
+    let all = tempfile::tempdir().expect("a directory");
     let folder = all.path().join("mtxfleet");
     let plan =
         init(&folder, "--role ingestion --advertise 127.77.0.1 --set cluster.min_distribution=1").expect("set up");
     let config = load(&folder);
     assert_eq!((config.cluster.min_distribution, config.http.listen.to_string().as_str()), (1, "127.77.0.1:8780"));
     assert_eq!(config.mediamtx.restart_command, ["touch", "/run/mtxfleet/mediamtx.restart"]);
-    assert_eq!(config.mediamtx.rendered.file, Some(folder.join(MEDIAMTX_YML)), "the agent goes on writing it");
+    assert_eq!(config.mediamtx.rendered.file, Some(folder.join(MEDIAMTX_YML)), "the agent manages the file");
     for (name, mode) in
         [("agent.toml", 0o600), ("cluster.key", 0o600), ("settings.toml", 0o600), ("mediamtx.yml", 0o640)]
     {
@@ -56,32 +58,32 @@ fn an_empty_machine_is_a_node_that_passes_its_check_and_keeps_its_secrets() {
         assert_eq!(found, mode, "{name}");
     }
     let server = std::fs::read_to_string(folder.join(MEDIAMTX_YML)).expect("written");
-    assert!(server.contains("/var/lib/mediamtx/recordings"), "it records where the agent looks:\n{server}");
-    assert_eq!(server, mediamtx_of(config).expect("rendered"), "as `mtxfleet render` would write it");
+    assert!(server.contains("/var/lib/mediamtx/recordings"), "MediaMTX records to the agent's recording directory:\n{server}");
+    assert_eq!(server, mediamtx_of(config).expect("rendered"), "the file matches the output of `mtxfleet render`");
     let written = std::fs::read_to_string(folder.join(AGENT_TOML)).expect("written");
-    assert!(written.contains("/usr/share/doc/mtxfleet/config.md"), "where the package has it:\n{written}");
+    assert!(written.contains("/usr/share/doc/mtxfleet/config.md"), "the header links to the packaged reference:\n{written}");
     let told = plan.told(&[], true);
     assert!(told.contains("TZ=UTC mediamtx ") && told.contains("mtxfleet agent --config"), "{told}");
 }
 
 #[test]
 fn what_is_there_is_said_and_never_written_to() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     init(folder.path(), "--role ingestion --advertise 127.77.0.1").expect("set up");
     let again = refused(folder.path(), "--role distribution --advertise 127.77.0.1");
-    assert!(again.contains("agent.toml is there already, and nothing is written"), "{again}");
+    assert!(again.contains("agent.toml already exists, so nothing was written"), "{again}");
 
     std::fs::remove_file(folder.path().join(AGENT_TOML)).expect("there");
     let other = refused(folder.path(), "--role distribution --advertise 127.77.0.1");
-    assert!(other.contains("mediamtx.yml is there already"), "{other}");
+    assert!(other.contains("mediamtx.yml already exists"), "{other}");
     let before = files(folder.path());
-    init(folder.path(), "--role ingestion --advertise 127.77.0.1").expect("cut off the first time, it is done again");
+    init(folder.path(), "--role ingestion --advertise 127.77.0.1").expect("an interrupted setup can be repeated");
     assert!(before.iter().all(|file| files(folder.path()).contains(file)), "the same secrets");
 }
 
 #[test]
 fn a_second_machine_joins_by_the_invitation_of_the_first() {
-    let all = tempfile::tempdir().expect("a folder");
+    let all = tempfile::tempdir().expect("a directory");
     let [first, second, third] = ["first", "second", "third"].map(|name| all.path().join(name));
     let secret = all.path().join("archive.secret");
     std::fs::write(&secret, "s3cret\n").expect("written");
@@ -120,30 +122,30 @@ fn a_second_machine_joins_by_the_invitation_of_the_first() {
     init(&second, &format!("--from {} --role distribution", file.display())).expect("it joins");
     let (one, two) = (load(&first), load(&second));
     assert_eq!(two.cluster, one.cluster);
-    assert!(two.http.tokens.is_empty() && one.http.tokens.len() == 1, "it hears the fleet's from the first");
+    assert!(two.http.tokens.is_empty() && one.http.tokens.len() == 1, "the second node gets the token from the fleet settings");
     assert_eq!(two.drain.viewer_window, std::time::Duration::from_secs(300));
-    assert_eq!(two.gossip.seeds, ["127.77.0.1:7946", "127.77.0.9:7946"], "the first machine may be gone for good");
+    assert_eq!(two.gossip.seeds, ["127.77.0.1:7946", "127.77.0.9:7946"], "other live nodes are seeds too");
     assert_eq!(
         two.webhooks.len(),
         1,
-        "each agent tells its own events, and somebody must tell of the first one's death"
+        "webhooks are copied, because each agent sends only its own events"
     );
-    assert!(two.node.advertise.starts_with("127."), "the address towards the first: {}", two.node.advertise);
+    assert!(two.node.advertise.starts_with("127."), "the node advertises the address that routes to the first node: {}", two.node.advertise);
     assert!(two.registry.url.is_some());
     assert_eq!((two.balancer.names, two.balancer.addresses), (one.balancer.names, one.balancer.addresses));
     std::fs::remove_file(secret).expect("there");
-    let keys = load(&second).archive.expect("it plays from there, too").keys.expect("shared");
+    let keys = load(&second).archive.expect("the archive is shared").keys.expect("shared");
     assert_eq!((keys.0.as_str(), keys.1.expose()), ("AKIA", "s3cret"));
 
-    // The key alone does, too: copied as a file.
+    // Copying the key file is also enough to join.
     let joins = "--role distribution --advertise 127.77.0.3 --join 127.77.0.1";
     let lacks = refused(&third, joins);
-    assert!(lacks.contains("run there `mtxfleet invite`"), "{lacks}");
+    assert!(lacks.contains("run `mtxfleet invite` on that node"), "{lacks}");
     std::fs::create_dir(&third).expect("made");
     let key = third.join("cluster.key");
     std::fs::copy(first.join("cluster.key"), &key).expect("copied");
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).expect("its own");
-    // As in a package's folder, whose owner is no more than the agent's user; only root can try that.
+    // Give the directory another owner, as in the Debian package. Only root can do this.
     let is_root = chown(&third, Some(4242), Some(4243)).is_ok();
     init(&third, joins).expect("it joins");
     let (copied, around) = (key.metadata().expect("there"), third.metadata().expect("there"));
@@ -157,7 +159,7 @@ fn a_second_machine_joins_by_the_invitation_of_the_first() {
 
 #[test]
 fn where_a_link_leads_nothing_is_given_away() {
-    let all = tempfile::tempdir().expect("a folder");
+    let all = tempfile::tempdir().expect("a directory");
     let (folder, elsewhere) = (all.path().join("mtxfleet"), all.path().join("elsewhere"));
     std::fs::create_dir(&folder).expect("made");
     std::fs::write(&elsewhere, "0123456789abcdef-token\n").expect("written");
@@ -170,7 +172,7 @@ fn where_a_link_leads_nothing_is_given_away() {
 
 #[test]
 fn several_tokens_that_are_good_stay_so_also_when_a_set_up_is_done_again() {
-    let all = tempfile::tempdir().expect("a folder");
+    let all = tempfile::tempdir().expect("a directory");
     let (folder, file) = (all.path().join("mtxfleet"), all.path().join("init.toml"));
     std::fs::write(&file, "[http]\ntoken = [\"operator-operator\", \"operator-tomorrow\"]\n").expect("written");
     let flags = format!("--from {} --role ingestion --advertise 127.77.0.1", file.display());
@@ -187,11 +189,11 @@ fn several_tokens_that_are_good_stay_so_also_when_a_set_up_is_done_again() {
 
 #[test]
 fn both_roles_share_a_machine() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let alone = refused(folder.path(), "--role distribution --beside");
-    assert!(alone.contains("a second node on a machine that has one"), "{alone}");
+    assert!(alone.contains("this machine must already have one"), "{alone}");
     init(folder.path(), "--role ingestion --advertise 127.77.0.1 --set node.id=m1").expect("set up");
-    let plan = init(folder.path(), "--role distribution --beside").expect("beside it");
+    let plan = init(folder.path(), "--role distribution --beside").expect("the second node is set up");
     let (one, two) = (load(folder.path()), load(&folder.path().join("distribution")));
     assert_eq!((two.node.id.as_str(), &two.node.advertise), ("m1-distribution", &one.node.advertise));
     let listens = |config: &Config| {
@@ -214,11 +216,11 @@ fn both_roles_share_a_machine() {
     assert_eq!(two.mediamtx.rendered.file, Some(folder.path().join("distribution/mediamtx.yml")));
     assert!(plan.told(&[], true).contains("mtxfleet agent"));
 
-    // The second MediaMTX listens where the first one does.
-    let other = tempfile::tempdir().expect("a folder");
+    // The second MediaMTX listens on the same IP address as the first.
+    let other = tempfile::tempdir().expect("a directory");
     let listen = "--set mediamtx.rtsp_listen=127.77.0.1:8600 --set mediamtx.rtsp=127.77.0.1:8600";
     init(other.path(), &format!("--role ingestion --advertise 127.77.0.1 {listen}")).expect("set up");
-    init(other.path(), "--role distribution --beside").expect("beside it");
+    init(other.path(), "--role distribution --beside").expect("the second node is set up");
     let mediamtx = load(&other.path().join("distribution")).mediamtx;
     assert_eq!(mediamtx.rendered.rtsp_listen.map(|listen| listen.to_string()).as_deref(), Some("127.77.0.1:9600"));
     assert_eq!(mediamtx.rtsp, "127.77.0.1:9600");
@@ -235,7 +237,7 @@ fn the_next_command_is_good_on_another_machine_too() {
 
 #[test]
 fn a_file_as_a_cloud_passes_it_sets_a_machine_up_and_a_wrong_one_writes_nothing() {
-    let all = tempfile::tempdir().expect("a folder");
+    let all = tempfile::tempdir().expect("a directory");
     let (folder, file) = (all.path().join("mtxfleet"), all.path().join("init.toml"));
     let from = format!("--from {}", file.display());
     let good = format!(
@@ -245,21 +247,21 @@ fn a_file_as_a_cloud_passes_it_sets_a_machine_up_and_a_wrong_one_writes_nothing(
     );
     for (wrong, said) in [
         ("", "is empty"),
-        ("role = ", "is no TOML"),
-        ("#cloud-config\nrunmcd: []\n", "is no TOML"),
-        (&good.replace("distribution", "distributoin"), "node.role: \"distributoin\" is not known; write"),
-        (&good.replace("driver", "drivre"), "cloud.drivre: is no known key; did you mean \"driver\"?"),
-        (&good.replace("[cluster]", "node = 3\n[cluster]"), "is no table"),
+        ("role = ", "is not valid TOML"),
+        ("#cloud-config\nrunmcd: []\n", "is not valid TOML"),
+        (&good.replace("distribution", "distributoin"), "node.role: \"distributoin\" is not valid; use"),
+        (&good.replace("driver", "drivre"), "cloud.drivre: unknown key; did you mean \"driver\"?"),
+        (&good.replace("[cluster]", "node = 3\n[cluster]"), "must be a table"),
         (&good.replace("0f0f", "0f"), "cluster.key: must be 64 hexadecimal digits"),
-        (&good.replace("role =", "rolle ="), "what is this node for?"),
+        (&good.replace("role =", "rolle ="), "the node has no role"),
     ] {
         std::fs::write(&file, wrong).expect("written");
         let error = refused(&folder, &from);
         assert!(error.contains(said), "{said:?} is not in:\n{error}");
     }
-    // What comes in place of an invitation where SSH or sudo refuse, or a cloud's image lets nobody in as root.
+    // This arrives instead of an invitation when SSH or sudo fails, or when a cloud image forbids root logins.
     for (wrong, said) in [("", "is empty"), ("Please login as the user \"admin\".\n", "Please login")] {
-        let error = format!("{:#}", given(Path::new("-"), wrong).expect_err("it is no invitation"));
+        let error = format!("{:#}", given(Path::new("-"), wrong).expect_err("the input is not an invitation"));
         assert!(error.contains("standard input") && error.contains("SSH") && error.contains(said), "{error}");
     }
     std::fs::write(&file, &good).expect("written");
@@ -267,12 +269,12 @@ fn a_file_as_a_cloud_passes_it_sets_a_machine_up_and_a_wrong_one_writes_nothing(
     let config = load(&folder);
     assert!(config.cloud.is_some() && config.gossip.seeds == ["127.0.0.1:7946"], "{config:?}");
     let text = std::fs::read_to_string(folder.join(AGENT_TOML)).expect("written");
-    assert!(!text.contains("0f0f"), "secrets have files of their own:\n{text}");
+    assert!(!text.contains("0f0f"), "secrets are stored in separate files:\n{text}");
 }
 
 #[test]
 fn on_aws_nothing_is_written_that_is_true_for_one_machine_only() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let flags = "--role ingestion --set cloud.driver=aws --set registry.url=redis://127.0.0.1:1 --join 127.0.0.1";
     std::fs::write(folder.path().join("cluster.key"), "0f".repeat(32)).expect("written");
     let plan = init(folder.path(), flags).expect("set up");
@@ -285,11 +287,11 @@ fn on_aws_nothing_is_written_that_is_true_for_one_machine_only() {
     let told = plan.told(&[], true);
     assert!(told.starts_with("ingestion node of fleet fleet is set up") && !told.contains("invite"), "{told}");
 
-    // A group there has one role, and ends its machines: who launches for the other would grow the wrong one.
+    // An autoscaling group has one role, so a second node's orchestrator would scale the wrong group.
     let refusal = refused(folder.path(), "--role distribution --beside");
-    assert!(refusal.contains("launch another for this role"), "{refusal}");
-    // What is asked for stands there.
-    let named = tempfile::tempdir().expect("a folder");
+    assert!(refusal.contains("launch another instance for this role"), "{refusal}");
+    // An explicit address is still written.
+    let named = tempfile::tempdir().expect("a directory");
     let flags = "--role ingestion --set cloud.driver=aws --set registry.url=redis://127.0.0.1:1 --advertise 127.77.0.1";
     init(named.path(), flags).expect("set up");
     assert_eq!(load(named.path()).http.listen.to_string(), "127.77.0.1:8780");
@@ -319,7 +321,7 @@ fn addresses_to_join_get_gossips_port_and_values_need_no_second_quotes() {
     assert_eq!(settings.seeds(), seeds);
 }
 
-/// What the template for AWS keeps as a secret, with what CloudFormation puts in.
+/// Returns the configuration that the AWS template stores as a secret, with CloudFormation's substitutions applied.
 fn settings_of_template() -> String {
     let template = include_str!("../../../../packaging/aws/fleet.yaml");
     let (_, rest) = template.split_once("SecretString: !Sub\n        - |\n").expect("it has settings");
@@ -350,7 +352,7 @@ fn the_template_for_aws_makes_nodes_of_both_roles() {
     let settings = settings_of_template();
     assert!(!settings.contains('$') && !settings.contains("{{"), "{settings}");
     for role in ["ingestion", "distribution"] {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let file = folder.path().join("init.toml");
         std::fs::write(&file, format!("role = \"{role}\"\n{settings}\n")).expect("written");
         let to = folder.path().join("mtxfleet");
@@ -360,7 +362,7 @@ fn the_template_for_aws_makes_nodes_of_both_roles() {
         let url = config.registry.url.as_ref().map(|url| url.expose().to_owned());
         assert_eq!(url.as_deref(), Some("rediss://:redis-redis-redis@redis.example:6379"));
         assert!(config.orchestrator.enabled && config.archive.is_some() && config.cloud.is_some());
-        // For the balancers that readers may come by.
+        // The balancers forward HLS and WHEP viewers to these servers.
         let served = &config.mediamtx.rendered;
         assert!(served.file.is_some() && served.hls.is_some() && served.webrtc.is_some());
         assert!(config.cluster.strict && to.join("fleet.pem").exists());

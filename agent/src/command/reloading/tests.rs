@@ -1,4 +1,4 @@
-//! One agent's API and node beside a file that changes, over real sockets.
+//! Tests configuration reloads against a real HTTP server and a file that changes.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ async fn serve(
 #[tokio::test]
 async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
     crate::edge::tls::install_crypto();
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let path = folder.path().join("agent.toml");
     let write = |text: String| std::fs::write(&path, text).expect("written");
     write(text("first-0123456789", ""));
@@ -80,7 +80,7 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
         node,
         running,
     };
-    let hangup = signal(SignalKind::hangup()).expect("heard");
+    let hangup = signal(SignalKind::hangup()).expect("install the signal handler");
     let until_anew = tokio::spawn(async move { reloading.run(hangup, orders).await });
     let taken = tokio::spawn(async move {
         let mut minima = Vec::new();
@@ -106,12 +106,12 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
     write(text("second-0123456789", "min_ingestion = 3\n[node.x]"));
     let (status, body) = reload("first-0123456789").await;
     assert_eq!(status, StatusCode::CONFLICT);
-    assert!(body["error"].as_str().is_some_and(|text| text.contains("node.x: is no known key")), "{body}");
+    assert!(body["error"].as_str().is_some_and(|text| text.contains("node.x: unknown key")), "{body}");
     assert_eq!(refusals.borrow()[0].problem, "config_refused");
 
     write(text("second-0123456789", "min_ingestion = 3\n[gossip]\ninterval = \"1s\"\nlisten = \"127.0.0.1:1\""));
     let (status, body) = reload("first-0123456789").await;
-    assert_eq!(status, StatusCode::OK, "the old token is good until a good file takes it away: {body}");
+    assert_eq!(status, StatusCode::OK, "the old token works until a valid file replaces it: {body}");
     assert_eq!(body["taken"], serde_json::json!(["cluster.min_ingestion", "http.token"]));
     assert_eq!(body["needs_restart"], serde_json::json!(["gossip.interval", "gossip.listen"]));
     assert_eq!(refusals.borrow().iter().map(|found| found.problem.as_str()).collect::<Vec<_>>(), ["restart_needed"]);
@@ -120,7 +120,7 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
 
     write(text("second-0123456789", "min_ingestion = 4\nstrict = true"));
     rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP).expect("sent");
-    let minima = tokio::time::timeout(LIMIT, taken).await.expect("the signal is heard").expect("ends");
+    let minima = tokio::time::timeout(LIMIT, taken).await.expect("SIGHUP triggers a reload").expect("ends");
     assert_eq!(minima, [3, 4]);
     assert_eq!(shown_to_older(), None);
 
@@ -128,13 +128,13 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
     write(text("second-0123456789", "min_ingestion = 4\nstrict = true\n[gossip]\ninterval = \"1s\""));
     let (_, body) = reload("second-0123456789").await;
     assert_eq!((&body["starts_anew"], &body["needs_restart"]), (&["gossip.interval"].into(), &serde_json::json!([])));
-    tokio::time::timeout(LIMIT, until_anew).await.expect("the agent starts anew").expect("no panic");
+    tokio::time::timeout(LIMIT, until_anew).await.expect("the agent restarts").expect("no panic");
 }
 
 #[tokio::test]
 async fn a_token_that_has_become_the_fleets_is_written_down_when_it_is_replaced() {
     crate::edge::tls::install_crypto();
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let path = folder.path().join("agent.toml");
     let own = text("first-0123456789", "");
     std::fs::write(&path, &own).expect("written");
@@ -152,7 +152,7 @@ async fn a_token_that_has_become_the_fleets_is_written_down_when_it_is_replaced(
         node: mpsc::channel(1).0,
         running,
     };
-    // As `mtxfleet settings adopt` leaves it.
+    // Remove the section, as `mtxfleet settings adopt` does.
     std::fs::write(&path, own.split("[http]").next().expect("a part")).expect("written");
     for token in ["first-0123456789", "second-0123456789"] {
         fleets.send_replace(Some(format!("http.token = \"{token}\"").into()));
@@ -164,7 +164,7 @@ async fn a_token_that_has_become_the_fleets_is_written_down_when_it_is_replaced(
 #[tokio::test]
 async fn another_node_that_starts_anew_with_a_new_cluster_key_is_seen_to_be_back() {
     crate::edge::tls::install_crypto();
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let token_file = folder.path().join("http.token");
     std::fs::write(&token_file, "first-0123456789").expect("written");
     let with = |key| Config::parse(&text("first-0123456789", "").replace("0f", key), "agent.toml").expect("valid");
@@ -176,7 +176,7 @@ async fn another_node_that_starts_anew_with_a_new_cluster_key_is_seen_to_be_back
     let show = |config: &Config, started| {
         let mut snapshot = example::full_snapshot();
         snapshot.node.node = node.clone();
-        let facts = snapshot.node.facts.as_mut().expect("said");
+        let facts = snapshot.node.facts.as_mut().expect("the node has facts");
         (facts.http, facts.started) = (format!("http://{address}"), UnixMillis(started));
         facts.tls.agent = Some(Identity::of(&config.cluster.key.agent_seed()).fingerprint());
         snapshot.fleet.members.push(snapshot.node.clone());
@@ -186,7 +186,7 @@ async fn another_node_that_starts_anew_with_a_new_cluster_key_is_seen_to_be_back
     let starts_anew = async {
         let starts_anew = vec!["cluster.key".to_owned()];
         let view = ReloadView { node: node.clone(), taken: Vec::new(), needs_restart: Vec::new(), starts_anew };
-        orders.recv().await.expect("ordered").send(Ok(view)).expect("waited for");
+        orders.recv().await.expect("a reload request").send(Ok(view)).expect("waited for");
         tokio::time::sleep(5 * TO_ANSWER).await;
         drop(other);
         loop {
@@ -199,7 +199,7 @@ async fn another_node_that_starts_anew_with_a_new_cluster_key_is_seen_to_be_back
     };
     let access = AgentAccess { agent: Some(asked.address().to_string()), token_file: Some(token_file) };
     tokio::select! {
-        done = reload::run(OfNode { node: Some(node.clone()), json: false, access }) => done.expect("it is back"),
+        done = reload::run(OfNode { node: Some(node.clone()), json: false, access }) => done.expect("the agent comes back"),
         () = starts_anew => {}
     }
 }

@@ -1,3 +1,5 @@
+//! Tests which configuration changes apply immediately and which need a restart.
+
 use std::time::Duration;
 
 use super::*;
@@ -5,7 +7,7 @@ use crate::config::{Own, Values};
 
 const KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
-/// Of a password.
+/// A valid password hash.
 const HASH: &str = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
 
 fn config(lines: &str) -> Config {
@@ -23,7 +25,7 @@ fn what_may_change_is_taken_and_the_rest_is_named() {
          on_complete = \"exit\"\n[distribution]\nsource = \"relay\"\nmax = 9\n",
     );
     let changes = old.change_to(&new);
-    assert!(!changes.can_start_anew(), "it might not be able to listen there");
+    assert!(!changes.can_start_anew(), "a new listen address might fail to bind");
     let Changes { config, taken, at_a_start } = changes;
     let all = [
         "cluster.min_ingestion",
@@ -33,13 +35,13 @@ fn what_may_change_is_taken_and_the_rest_is_named() {
         "drain.on_complete",
         "http.token",
     ];
-    assert_eq!(taken, all, "log.level stands there no more, and is as before");
+    assert_eq!(taken, all, "removing log.level changes nothing, because it had the default value");
     assert_eq!(at_a_start, ["http.listen"]);
     assert_eq!((config.drain.notice, config.exit_when_drained), (Duration::from_secs(9), true));
     assert_eq!((config.policies.distribution.max, config.policies.ingestion.min), (9, 3));
     assert_eq!((config.http.tokens.len(), config.http.listen.port()), (1, 1));
     assert_eq!(config.distribution, new.distribution);
-    // What waits for a restart is told again, until there is one.
+    // Keys that need a restart are reported on every reload until the restart happens.
     let again = config.change_to(&new);
     assert_eq!((again.taken.len(), again.at_a_start), (0, at_a_start));
     assert_eq!(config.change_to(&old).taken, all);
@@ -79,7 +81,7 @@ fn users_come_and_go_the_first_and_the_last_too_and_so_does_a_login_server() {
 
 #[test]
 fn another_secret_in_the_same_file_is_a_change_and_is_never_shown() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let file = folder.path().join("token");
     let with = |token: &str| {
         std::fs::write(&file, token).expect("written");
@@ -108,7 +110,7 @@ fn every_name_in_the_tables_is_that_of_a_key() {
     }
 }
 
-/// Whoever keeps the fleet's settings reads the first at its start, and the archive the second.
+/// The settings replicator reads the first key only at startup, and the archive reads the second only at startup.
 #[test]
 fn the_agent_starts_anew_for_what_a_part_reads_only_once() {
     let changes = config("starts_closed = true\n").change_to(&config("[mediamtx]\nmin_disk_free = \"5GiB\"\n"));
@@ -128,7 +130,7 @@ fn a_key_that_is_taken_leaves_the_configuration_as_a_start_would_read_it() {
     for section in crate::config::reference().0.iter().filter(|section| !section.is_repeated) {
         for entry in &section.keys {
             let key = format!("{}.{}", section.path, entry.name);
-            // Secrets in files have a test of their own.
+            // Secret files are covered by a separate test.
             if take(&key).is_none() || key.ends_with("_file") {
                 continue;
             }
@@ -161,5 +163,5 @@ fn a_key_that_is_taken_leaves_the_configuration_as_a_start_would_read_it() {
             untried.extend((!is_tried).then_some(key));
         }
     }
-    assert_eq!(untried, [""; 0], "no other value was found for these");
+    assert_eq!(untried, [""; 0], "the test found no alternative value for these keys");
 }

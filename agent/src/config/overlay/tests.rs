@@ -1,3 +1,5 @@
+//! Tests how the fleet settings merge with a node's own file.
+
 use std::time::Duration;
 
 use super::*;
@@ -6,7 +8,7 @@ use crate::config::Config;
 const KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 const HASH: &str = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
 
-/// On 7 lines.
+/// Returns a minimal node file of 7 lines, followed by `more`.
 fn own(more: &str) -> String {
     format!(
         "[node]\nid = \"i1\"\nrole = \"ingestion\"\nadvertise = \"10.0.0.7\"\n[cluster]\nname = \"a\"\nkey = \"{KEY}\"\n{more}"
@@ -32,7 +34,7 @@ fn a_key_of_the_own_file_wins_and_is_told_where_the_fleet_has_it_otherwise() {
     assert_eq!(config.own.keys, ["cluster.min_ingestion", "drain.notice"]);
     assert_eq!(config.own.differing, ["cluster.min_ingestion"]);
 
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let file = folder.path().join("token");
     std::fs::write(&file, "own-own-own-own-own\n").expect("written");
     let config = over(&format!("[http]\ntoken_file = {file:?}\n"), fleets);
@@ -52,12 +54,12 @@ fn users_of_a_node_are_not_mixed_with_those_of_the_fleet() {
         config.access.iter().flat_map(|access| &access.users).map(|user| user.user.clone()).collect()
     };
     let open = "[access]\nopen = true\n".to_owned() + &user("b");
-    assert_eq!(names(&over("", &open)), ["b", "any"], "logins that are good already, and everybody else");
+    assert_eq!(names(&over("", &open)), ["b", "any"], "named users plus anonymous access");
     let own = over(&user("a"), &open);
-    assert_eq!(names(&own), ["a"], "a node that is closed is not opened from elsewhere");
+    assert_eq!(names(&own), ["a"], "the fleet settings cannot open a node that has its own users");
     assert_eq!(own.own.differing, ["access"]);
     assert_eq!(names(&over("", "[access]\nopen = false\n")), [] as [&str; 0]);
-    assert!(over("", "").access.is_none(), "a fleet that says nothing is as open as it was");
+    assert!(over("", "").access.is_none(), "without [access], authentication is off");
 }
 
 #[test]
@@ -97,9 +99,9 @@ fn errors_have_the_lines_of_the_text_that_they_are_in() {
         "{both:?}"
     );
     let syntax = errors("", "[drain]\nnotice = \n");
-    assert!(syntax[0].starts_with("settings:2: ") && syntax[0].contains("no valid TOML"), "{syntax:?}");
+    assert!(syntax[0].starts_with("settings:2: ") && syntax[0].contains("not valid TOML"), "{syntax:?}");
     let first = errors("", "dran = 1\n");
-    assert!(first[0].starts_with("settings:1: dran: is no key of the fleet's settings"), "{first:?}");
+    assert!(first[0].starts_with("settings:1: dran: cannot be set in the fleet settings"), "{first:?}");
 }
 
 #[test]
@@ -117,9 +119,9 @@ fn no_key_of_the_fleet_names_a_program_or_a_file() {
         "[archive]\nsecret_key_file = \"/etc/passwd\"\n",
     ] {
         let errors = Config::parse_over(&own(""), "agent.toml", refused).expect_err(refused).to_string();
-        assert!(errors.contains("is no key of the fleet's settings"), "{refused}: {errors}");
+        assert!(errors.contains("cannot be set in the fleet settings"), "{refused}: {errors}");
     }
-    // Whoever adds a key to one of these sections thinks of it.
+    // Catch new keys in fleet-wide sections whose names suggest a file or program.
     let names = |key: &str| {
         ["file", "dir", "command", "program", "certificate", "key", "listen"].iter().any(|end| key.ends_with(end))
     };

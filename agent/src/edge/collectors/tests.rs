@@ -1,4 +1,4 @@
-//! What `/metrics` shows of all parts of an agent, and who relies on it.
+//! Tests the combined `/metrics` output of all components against the reference page, alerts and dashboard.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ fn cloud_with_every_metric() -> Arc<CloudStats> {
     Arc::new(stats)
 }
 
-/// `/metrics` with all that a node has but gossip, resolver and agent-check.
+/// Returns `/metrics` with every collector except those of gossip, the resolver and the agent check.
 async fn every_metric() -> String {
     every_metric_of(&full_snapshot()).await
 }
@@ -119,7 +119,7 @@ async fn every_metric_is_on_the_reference_page_and_named_by_the_conventions() {
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
     assert!(types.len() > 30, "{text}");
     for (name, kind) in &types {
-        assert!(page.contains(&format!("| `{name}` | {kind} |")), "{name} ({kind}) is not declared by `figures!`");
+        assert!(page.contains(&format!("| `{name}` | {kind} |")), "{name} ({kind}) is missing from docs/ref/metrics.md");
         assert_eq!(name.ends_with("_total"), *kind == "counter", "{name}");
     }
 }

@@ -1,4 +1,5 @@
-//! From the agent's configuration and the operator's own settings to a `mediamtx.yml`.
+//! Builds the `mediamtx.yml` document from the agent's configuration and the operator's additional MediaMTX settings
+//! (`mediamtx.own_settings`).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -14,43 +15,44 @@ use url::Url;
 use crate::config::{Access, ClusterKey, ClusterTls, Config};
 use crate::edge::mediamtx::{Credentials, KEPT_AT_MOST};
 
-/// With TLS MediaMTX leaves so many bytes of each packet free for SRTP. They are given back, or a node with TLS would split and renumber
-/// the packets of one without.
+/// With TLS, MediaMTX reserves this many bytes of each packet for the SRTP authentication tag. The payload limit is
+/// raised by the same amount. Otherwise a node with TLS would split and renumber the packets of a node without it.
 const TAG: u16 = 10;
 
-/// As 8322 is below 8554.
+/// The default RTSPS port is this far below the RTSP port, as with MediaMTX's defaults of 8322 and 8554.
 const RTSPS_BELOW: u16 = 232;
 
 #[derive(Debug, Clone)]
 pub struct Composed {
     pub document: Document,
-    /// Where the operator's own settings contradict the fleet, one line each.
+    /// One warning for each of the operator's settings that conflicts with the fleet's requirements.
     pub told: Vec<String>,
 }
 
 /// # Errors
-/// When a setting is one that MediaMTX would refuse, or the operator's own cannot be read.
+/// Fails if MediaMTX would reject a setting, or if the operator's settings file cannot be read.
 pub fn compose(config: &Config) -> anyhow::Result<Composed> {
     let mut document = fleets(config)?;
     let is_own = |own: &Credentials| *own != config.cluster.key.fleet_credentials();
     let is_unknown = config.access.is_some() && config.mediamtx.credentials.as_ref().is_some_and(is_own);
     let mut told: Vec<String> = Vec::new();
     told.extend(is_unknown.then(|| {
-        "this file does not know mediamtx.user, so the agent will be refused: take mediamtx.user and mediamtx.password away".to_owned()
+        "the generated mediamtx.yml does not include mediamtx.user, so MediaMTX will reject the agent; \
+         remove mediamtx.user and mediamtx.password".to_owned()
     }));
     if let Some(file) = &config.mediamtx.rendered.own_settings {
         let shown = file.display();
-        let text = std::fs::read(file).and_then(text_of).with_context(|| format!("{shown} cannot be read"))?;
+        let text = std::fs::read(file).and_then(text_of).with_context(|| format!("cannot read {shown}"))?;
         let own = Document::parse(&text).map_err(|problem| anyhow::anyhow!("{shown}: {problem}"))?;
         told.extend(document.merge(&own).into_iter().map(|line| format!("{shown}: {line}")));
     }
     Ok(Composed { document, told })
 }
 
-/// Without the operator's own settings.
+/// Builds the document without the operator's additional settings.
 ///
 /// # Errors
-/// As [`compose`].
+/// Fails if MediaMTX would reject a setting.
 pub fn fleets(config: &Config) -> anyhow::Result<Document> {
     let mediamtx = &config.mediamtx;
     let rendered = &mediamtx.rendered;
@@ -60,7 +62,7 @@ pub fn fleets(config: &Config) -> anyhow::Result<Document> {
     };
     let api = local_address(&mediamtx.api, "mediamtx.api")?;
     let metrics = local_address(&mediamtx.metrics, "mediamtx.metrics")?;
-    // Others come by the protocol of the address that they are told.
+    // Listen in the IP family of the advertised address.
     let has_ipv6 = config.node.advertise.parse::<Ipv6Addr>().is_ok();
     let any = if has_ipv6 { IpAddr::from(Ipv6Addr::UNSPECIFIED) } else { Ipv4Addr::UNSPECIFIED.into() };
     let rtsp = rendered.rtsp_listen.unwrap_or((any, mediamtx.rtsp_port()).into());
@@ -82,7 +84,7 @@ pub fn fleets(config: &Config) -> anyhow::Result<Document> {
         api,
         metrics,
         auth,
-        // As it was before there was [access]: programs of the same machine may read what MediaMTX says.
+// Without an `[access]` section, local programs may use MediaMTX's API without credentials.
         anonymous_loopback_api: config.access.is_none(),
         trusted_proxies: config.access.iter().flat_map(|access| &access.balancers).map(ToString::to_string).collect(),
         protocols: rendered.protocols,
@@ -92,7 +94,7 @@ pub fn fleets(config: &Config) -> anyhow::Result<Document> {
             let default = Recording::default();
             let dir = mediamtx.recording_dir.as_ref().map_or(default.dir.clone(), |dir| dir.display().to_string());
             let playback = local_address(&mediamtx.playback, "mediamtx.playback")?;
-            // The agent has those deleted that are in the archive.
+            // With an archive, the agent deletes each recording after uploading it.
             let delete_after = if config.archive.is_some() { KEPT_AT_MOST } else { default.delete_after };
             let recording = rendered.record.then_some(Recording { dir, playback, delete_after });
             IngestionServer { common, recording }.document()
@@ -111,7 +113,7 @@ pub fn fleets(config: &Config) -> anyhow::Result<Document> {
     Ok(document?)
 }
 
-/// Never `strict`: workers and cameras speak plain RTSP.
+/// Returns the RTSPS settings. The mode is never `strict`, because workers and cameras may use plain RTSP.
 fn rtsps(config: &Config, rtsp: SocketAddr) -> RtspEncryption {
     let rendered = &config.mediamtx.rendered;
     let (certificate, key) = match &rendered.certificate {
@@ -123,14 +125,14 @@ fn rtsps(config: &Config, rtsp: SocketAddr) -> RtspEncryption {
     RtspEncryption::Optional { address, key: key.display().to_string(), certificate: certificate.display().to_string() }
 }
 
-/// Whether somebody may watch from one address and not from another.
+/// Returns true if access can depend on the client's IP address.
 fn judges_addresses(access: &Access) -> bool {
     access.http.is_some() || access.users.iter().any(|user| !user.ips.is_empty())
 }
 
 fn local_address(url: &Url, key: &str) -> anyhow::Result<SocketAddr> {
-    let addresses = url.socket_addrs(|| None).with_context(|| format!("{key}: {url} has no address"))?;
-    addresses.first().copied().with_context(|| format!("{key}: {url} has no address"))
+    let addresses = url.socket_addrs(|| None).with_context(|| format!("cannot resolve {url} ({key})"))?;
+    addresses.first().copied().with_context(|| format!("cannot resolve {url} ({key})"))
 }
 
 #[cfg(test)]

@@ -1,8 +1,12 @@
-//! MediaMTX's own file, written by the agent where `mediamtx.file` names it, again whenever the operator's own settings change.
+//! Keeps MediaMTX's configuration file (`mediamtx.file`) in sync with the agent's configuration and the operator's
+//! additional settings.
 //!
-//! MediaMTX reads it at each change, ends when it refuses it, and forgets each path that is not in it. So another MediaMTX has to
-//! accept it first, the cameras that are pulled stand in it as they were added by the API, and what would cut somebody off waits
-//! until nobody is connected, as after a drain.
+//! MediaMTX reloads the file on every change, exits if the file is invalid, and drops any path that the file lacks. The
+//! writer therefore takes three precautions:
+//!
+//! - A second MediaMTX process validates each new file first.
+//! - The file includes the pulled cameras exactly as they were added through the API.
+//! - Settings that would disconnect clients are deferred until no client is connected, as after a drain.
 
 mod compose;
 
@@ -26,54 +30,54 @@ use crate::config::Config;
 use crate::node::effect::PullOrders;
 use crate::node::server::sample::{FileWord, ServerProblem, ServerSample};
 
-/// The operator's settings are read this often.
+/// How often the operator's settings are checked for changes.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Looks in a row that find MediaMTX down: then it is not just starting.
+/// After this many consecutive failed polls, MediaMTX is considered down rather than starting.
 const DOWN_FOR: u32 = 2;
 
-/// Lines, or settings, that are named; everybody in the fleet hears them.
+/// The maximum number of warnings or settings to list in the status, which is gossiped to the whole fleet.
 const NAMED: usize = 5;
 
-/// Keeps the file.
+/// The task that writes MediaMTX's configuration file.
 #[derive(Debug)]
 pub struct ServerFileWriter {
     file: PathBuf,
-    /// As it is now.
+    /// The agent's current configuration.
     config: watch::Receiver<Arc<Config>>,
     mediamtx: Arc<MediaMtx>,
-    /// Cameras that are to be pulled here; `None`: nobody has said yet.
+    /// The cameras that this node should pull. The inner value is `None` until the node has decided.
     pulls: Option<watch::Receiver<Option<PullOrders>>>,
     clock: Clock,
-    /// The last text that another MediaMTX was shown, and what it said.
+    /// The last text that was validated, and the result.
     tried: Option<(String, Result<(), Refusal>)>,
-    /// Where the operator's own settings contradict the fleet.
+    /// Warnings about operator settings that conflict with the fleet's requirements.
     told: Vec<String>,
-    /// Looks in a row that found MediaMTX down.
+    /// The number of consecutive polls that found MediaMTX down.
     down: u32,
-    /// The file was written while MediaMTX did not answer. It follows its file from the end of its start on, so that it may have
-    /// missed that.
+    /// True if the file was written while MediaMTX was not responding. MediaMTX only watches the file once it has
+    /// started, so it may have missed that write.
     is_missed: bool,
-    /// After the last look the file had the users of the configuration, whatever else it lacked.
+    /// True if the file had the configured users after the last sync, even if other settings were deferred.
     has_users: bool,
 }
 
-/// What came of a look.
+/// The outcome of one sync.
 #[derive(Debug, PartialEq, Eq)]
 enum Kept {
     AsItWas,
-    /// Nobody has said which cameras are pulled here.
+    /// The node has not decided yet which cameras it pulls.
     NotYet,
     Written,
-    /// But for these settings, which would cut somebody off.
+    /// The file is current except for these settings, which would disconnect clients.
     Waits(Vec<String>),
 }
 
-/// MediaMTX at this moment.
+/// The current state of MediaMTX.
 enum ServerNow {
     Up(ServerSample),
     Down,
-    /// An answer that is late, or odd, says nothing of who is connected.
+    /// MediaMTX responded late or unexpectedly, so it is unknown whether clients are connected.
     Unclear,
 }
 
@@ -89,8 +93,8 @@ impl ServerFileWriter {
         Self { file, config, mediamtx, pulls, clock, tried, told, down, is_missed, has_users }
     }
 
-    /// Until it is dropped. What is wrong is told once, and leaves the file as it is. `unwritten` is set with each other configuration,
-    /// and cleared here.
+    /// Syncs the file until the future is dropped. An error is reported once and leaves the file unchanged. The caller
+    /// sets `unwritten` on each reload, and this task clears it once the file has the new users.
     pub async fn run(mut self, unwritten: watch::Sender<bool>) {
         let mut every = tokio::time::interval(LOOK_EVERY);
         every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -98,7 +102,7 @@ impl ServerFileWriter {
         loop {
             tokio::select! {
                 _ = every.tick() => {}
-                // A new user need not wait.
+                // Sync immediately, so that a new user works without delay.
                 Ok(()) = configs.changed() => {}
             }
             let kept = self.look().await;
@@ -106,7 +110,7 @@ impl ServerFileWriter {
                 unwritten.send_if_modified(std::mem::take);
             }
             let word = self.word(kept);
-            // The node tells it, and shows it in its status.
+            // The node logs this status and includes it in its reports.
             self.mediamtx.file_word.send_if_modified(|told| {
                 let is_new = *told != word;
                 *told = word;
@@ -120,16 +124,16 @@ impl ServerFileWriter {
             Ok(Kept::AsItWas | Kept::NotYet | Kept::Written) => (None, Vec::new()),
             Ok(Kept::Waits(cuts)) => {
                 let why = format!(
-                    "these settings wait until nobody is connected here, since MediaMTX closes connections for a change of them; \
-                     `mtxfleet apply` sees to it: {}",
+                    "these settings are pending until no client is connected, because changing them makes \
+                     MediaMTX close connections; run `mtxfleet apply` to apply them: {}",
                     few(&cuts, ", ")
                 );
                 (Some(why), cuts)
             }
-            // What waited still does.
+            // Settings that were deferred before the error are still deferred.
             Err(error) => {
                 let waiting = self.mediamtx.file_word.borrow().waiting.clone();
-                (Some(format!("mediamtx.yml stays as it is: {error:#}")), waiting)
+                (Some(format!("mediamtx.yml was not updated: {error:#}")), waiting)
             }
         };
         let told = (!self.told.is_empty()).then(|| few(&self.told, "; "));
@@ -142,7 +146,7 @@ impl ServerFileWriter {
         let has_users = |kept: &Kept| *kept != Kept::NotYet;
         self.has_users = match &kept {
             Ok(kept) => has_users(kept),
-            // Of two errors the first is told.
+            // If this fails too, only the first error is reported.
             Err(_) => self.follow_users().await.is_ok_and(|kept| has_users(&kept)),
         };
         kept
@@ -156,12 +160,13 @@ impl ServerFileWriter {
         self.change_to(document).await
     }
 
-    /// Whoever is no user any more does not get in for what else is wrong with a new file.
+    /// Updates only the users. This ensures that a removed user loses access even if the rest of the new file is
+    /// invalid.
     async fn follow_users(&mut self) -> anyhow::Result<Kept> {
         let config = self.config();
         let new = tokio::task::spawn_blocking(move || fleets(&config)).await??;
         let text = tokio::fs::read_to_string(&self.file).await?;
-        anyhow::ensure!(Document::is_rendered(&text), "it was written by hand");
+        anyhow::ensure!(Document::is_rendered(&text), "the file was not generated by mtxfleet");
         let old = Document::parse(&text).map_err(anyhow::Error::msg)?.without_marked(MARK_KEY, MARK);
         match old.with_users_of(&new) {
             Some(document) => self.change_to(document).await,
@@ -169,7 +174,7 @@ impl ServerFileWriter {
         }
     }
 
-    /// `document` is without the cameras that are pulled.
+    /// Brings the file in line with `document`, which does not include the pulled cameras.
     async fn change_to(&mut self, mut document: Document) -> anyhow::Result<Kept> {
         let old = there(&self.file).await?;
         let without_cameras = |document: &Document| document.without_marked(MARK_KEY, MARK);
@@ -185,7 +190,7 @@ impl ServerFileWriter {
             return Ok(Kept::AsItWas);
         }
         let Some(cameras) = self.cameras(old.as_ref(), &seen).await? else { return Ok(Kept::NotYet) };
-        // The whole, also where a part of it has to wait: it is told now if that is wrong.
+        // Validate the complete file even if some settings will be deferred, so that errors are reported now.
         if !is_same {
             self.try_out(&with_cameras(&document, &cameras)?).await?;
         }
@@ -207,23 +212,23 @@ impl ServerFileWriter {
         Ok(if waits.is_empty() { Kept::Written } else { Kept::Waits(waits) })
     }
 
-    /// Gives MediaMTX the time to read it.
+    /// Writes the file and waits for MediaMTX to reload it.
     async fn write(&self, text: String) -> anyhow::Result<()> {
         let file = self.file.clone();
         let _deaf = self.mediamtx.deaf.lock().await;
         let write = move || {
-            let kept = keep_beside(&file).context("what is there was written by hand, and cannot be kept beside")?;
-            replace_anew(&file, &text).context("it cannot be written")?;
+            let kept = keep_beside(&file).context("cannot back up the existing hand-written file")?;
+            replace_anew(&file, &text).context("cannot write the file")?;
             anyhow::Ok(kept)
         };
         if let Some(kept) = tokio::task::spawn_blocking(write).await?? {
             tracing::warn!(
                 kept = %kept.display(),
-                "the mediamtx.yml that was there was written by hand: it is kept there, and out of use; what you need of it \
-                 belongs into mediamtx.own_settings"
+                "replaced a hand-written mediamtx.yml and kept a backup; move any settings that you still \
+                 need to mediamtx.own_settings"
             );
         }
-        tracing::info!(file = %self.file.display(), "MediaMTX's file is written anew");
+        tracing::info!(file = %self.file.display(), "updated MediaMTX's configuration file");
         tokio::time::sleep(HEARS_AGAIN).await;
         self.mediamtx.read_again().await;
         Ok(())
@@ -233,8 +238,11 @@ impl ServerFileWriter {
         Arc::clone(&self.config.borrow())
     }
 
+    /// Validates the text with a second MediaMTX process.
+    ///
     /// # Errors
-    /// When another MediaMTX refuses this text, or cannot be asked while one runs that would end.
+    /// Fails if that process rejects the text. Also fails if validation is impossible while MediaMTX is running,
+    /// because an invalid file would make it exit.
     async fn try_out(&mut self, text: &str) -> Result<(), Refusal> {
         let is_known = |(last, said): &(String, _)| last == text && !matches!(said, Err(Refusal::Untried(_)));
         if !self.tried.as_ref().is_some_and(is_known) {
@@ -243,7 +251,7 @@ impl ServerFileWriter {
         }
         match &self.tried {
             Some((_, Err(Refusal::Untried(why)))) if self.down > 0 => {
-                tracing::warn!(why, "MediaMTX's new file is not tried by another MediaMTX");
+                tracing::warn!(why, "writing MediaMTX's configuration file without validating it");
                 Ok(())
             }
             Some((_, said)) => said.clone(),
@@ -251,24 +259,26 @@ impl ServerFileWriter {
         }
     }
 
-    /// Name and settings of each that is pulled here; `None` while that is not known. `old`: the file that is there.
+    /// Returns the name and path settings of each camera that this node pulls, or `None` if they are not known yet.
+    /// `old` is the current file.
     async fn cameras(&self, old: Option<&Document>, seen: &ServerNow) -> anyhow::Result<Option<Vec<(String, String)>>> {
         let Some(pulls) = &self.pulls else { return Ok(Some(Vec::new())) };
         let in_file = || old.map(|old| old.marked(MARK_KEY, MARK)).unwrap_or_default();
         let orders = pulls.borrow().clone();
         let Some(orders) = orders else {
-            // Without a file MediaMTX does not start, and it may be down for what its file says: before it answers nobody says what is
-            // pulled.
+            // The node only assigns cameras once MediaMTX responds. If the file is missing or MediaMTX stays down,
+            // possibly because of the file, write it anyway with the cameras that it already has.
             return Ok((old.is_none() || self.down >= DOWN_FOR).then(in_file));
         };
         let mut cameras: Vec<_> = orders.pull.iter().map(|camera| camera_path(camera)).collect();
-        // Nobody knows better than MediaMTX how these should be. Started again, it has what its file has.
+        // MediaMTX has the authoritative settings of kept cameras. If it is down, it will start with those in the file.
         if matches!(seen, ServerNow::Down) {
             let is_kept = |name: &str| orders.keep.iter().any(|camera| camera.as_str() == name);
             cameras.extend(in_file().into_iter().filter(|(name, _)| is_kept(name)));
         } else {
             let kept = self.mediamtx.kept(&orders.keep).await;
-            cameras.extend(kept.context("cameras would be lost that the inventory does not tell of")?);
+            cameras.extend(kept.context("cannot read the settings of pulled cameras that are missing from the inventory, so writing the \
+             file would drop them")?);
         }
         Ok(Some(cameras))
     }
@@ -287,7 +297,8 @@ impl ServerFileWriter {
     }
 }
 
-/// Leaves out what would cut somebody off now, and names it. `old` is what MediaMTX has read.
+/// Reverts the changes in `new` that would disconnect clients, and returns their names. `old` is the file that MediaMTX
+/// has loaded.
 fn spare(new: Document, old: &Document, seen: &ServerNow, pulls: bool) -> (Document, Vec<String>) {
     match seen {
         ServerNow::Down => (new, Vec::new()),
@@ -301,7 +312,7 @@ fn spare(new: Document, old: &Document, seen: &ServerNow, pulls: bool) -> (Docum
     }
 }
 
-/// The first of them, and how many there are beside.
+/// Joins the first few items and says how many more there are.
 fn few(all: &[String], between: &str) -> String {
     let named = all[..all.len().min(NAMED)].join(between);
     if all.len() > NAMED { format!("{named}{between}and {} more", all.len() - NAMED) } else { named }
@@ -313,15 +324,15 @@ fn with_cameras(document: &Document, cameras: &[(String, String)]) -> anyhow::Re
     Ok(document.to_string())
 }
 
-/// `None` when there is none.
+/// Reads and parses the current file. Returns `None` if it does not exist.
 async fn there(file: &Path) -> anyhow::Result<Option<Document>> {
     match tokio::fs::read_to_string(file).await {
         Ok(text) => Document::parse(&text).map(Some).map_err(|why| {
-            let advice = "move it away, and your own settings into mediamtx.own_settings";
-            anyhow::anyhow!("the agent cannot read what is there ({why}): {advice}")
+            let advice = "move it elsewhere and put your own settings in mediamtx.own_settings";
+            anyhow::anyhow!("cannot parse the existing file ({why}); {advice}")
         }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).context("it cannot be read"),
+        Err(error) => Err(error).context("cannot read the file"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Against the real MediaMTX: who is connected stays, whatever is written.
+//! Tests the configuration file writer, mostly against the real MediaMTX. No write may disconnect a client.
 
 use mediamtx_config::{Action, User};
 use mtxfleet_test_support::real_server::{Process, RealServer, find, free_address, wait_for};
@@ -9,7 +9,7 @@ use crate::config::{Access, Inventory};
 use crate::node::event::Event;
 use crate::node::server::sample::ServerSample;
 
-const WHAT: &str = "a file that changes beside the real MediaMTX";
+const WHAT: &str = "rewriting the configuration of a real MediaMTX";
 
 struct Beside {
     folder: tempfile::TempDir,
@@ -27,7 +27,7 @@ impl Beside {
     }
 
     fn with(program: PathBuf) -> Option<Self> {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let rtsp = free_address();
         let text = format!(
             "[node]\nid = \"i\"\nrole = \"ingestion\"\nadvertise = \"127.0.0.1\"\n[cluster]\nname = \"a\"\nkey = \"{}\"\n[mediamtx]\n\
@@ -67,7 +67,7 @@ impl Beside {
         self.mediamtx.sample(&self.clock).await.expect("it answers")
     }
 
-    /// Since when each stream has been there, and who is connected.
+    /// Returns each stream's start time and the connected sessions, in a form that can be compared.
     async fn connected(&self) -> String {
         let sample = self.sample().await;
         let there = sample.paths.iter().filter(|path| path.available);
@@ -76,7 +76,7 @@ impl Beside {
         format!("{paths:?} {sessions:?}")
     }
 
-    /// What MediaMTX has read: `global` or `pathdefaults`.
+    /// Returns the settings that MediaMTX has loaded. `settings` is `global` or `pathdefaults`.
     async fn in_force(&self, settings: &str) -> serde_json::Value {
         let login = self.config.cluster.key.fleet_credentials();
         let url = self.config.mediamtx.api.join(&format!("/v3/config/{settings}/get")).expect("valid");
@@ -92,13 +92,13 @@ impl Beside {
 #[tokio::test]
 async fn a_file_that_was_written_by_hand_is_kept_beside_the_agents() {
     crate::edge::tls::install_crypto();
-    // No MediaMTX runs, nor tries the file.
+    // MediaMTX is not running and cannot validate the file.
     let beside = Beside::with("/no/such/program".into()).expect("a configuration");
     beside.settings("# nothing yet\n");
     std::fs::write(beside.file(), "logLevel: debug\n").expect("written");
     let mut keeper =
         ServerFileWriter { pulls: None, ..beside.keeper(&Pulls::start(Arc::clone(&beside.mediamtx), None).0) };
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::Written);
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::Written);
     let text = |name: &str| std::fs::read_to_string(beside.folder.path().join(name)).expect("there");
     assert_eq!(text("mediamtx.yml.before-mtxfleet"), "logLevel: debug\n");
     assert!(Document::is_rendered(&text("mediamtx.yml")));
@@ -108,7 +108,7 @@ async fn a_file_that_was_written_by_hand_is_kept_beside_the_agents() {
     assert!(matches!(kept, Ok(Kept::AsItWas)), "{kept:?}");
     let said = keeper.word(kept).text;
     assert!(
-        said.ends_with("own.yml: apiAddress is left as the fleet has it: mediamtx.api in agent.toml sets it"),
+        said.contains("own.yml: apiAddress") && said.contains("set mediamtx.api in agent.toml instead"),
         "{said}"
     );
 }
@@ -116,18 +116,18 @@ async fn a_file_that_was_written_by_hand_is_kept_beside_the_agents() {
 #[tokio::test(start_paused = true)]
 async fn a_camera_whose_entry_is_wrong_holds_up_no_setting_and_stays_in_the_file() {
     crate::edge::tls::install_crypto();
-    // No MediaMTX runs, nor tries the file.
+    // MediaMTX is not running and cannot validate the file.
     let beside = Beside::with("/no/such/program".into()).expect("a configuration");
     beside.settings("# nothing yet\n");
     let (pulls, _events) = Pulls::start(Arc::clone(&beside.mediamtx), None);
     let mut keeper = beside.keeper(&pulls);
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::Written);
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::Written);
     let text = || std::fs::read_to_string(beside.file()).expect("there");
     let camera = |name| format!("  {name}:\n    source: rtsp://127.0.0.1:1/a\n    {MARK_KEY}: {MARK}abc\n");
     std::fs::write(beside.file(), text() + &camera("gate") + &camera("not-here")).expect("written");
     pulls.order(PullOrders { keep: ["gate".parse().expect("valid")].into(), ..PullOrders::default() });
     beside.settings("pathDefaults:\n  recordDeleteAfter: 2d\n");
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::Written);
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::Written);
     let text = text();
     assert!(text.contains("recordDeleteAfter: \"2d\"") && text.contains("gate:"), "{text}");
     assert!(!text.contains("not-here"), "{text}");
@@ -141,29 +141,29 @@ async fn a_file_for_which_mediamtx_ended_is_written_anew_with_the_cameras_in_it(
     let program = beside.program.to_str().expect("text");
     beside.settings("# nothing yet\n");
     let (pulls, _events) = Pulls::start(Arc::clone(&beside.mediamtx), None);
-    assert_eq!(beside.keeper(&pulls).look().await.expect("it looks"), Kept::Written);
+    assert_eq!(beside.keeper(&pulls).look().await.expect("sync succeeds"), Kept::Written);
     let text = || std::fs::read_to_string(beside.file()).expect("there");
     let camera = format!("  gate:\n    source: rtsp://127.0.0.1:1/a\n    {MARK_KEY}: {MARK}abc\n");
     std::fs::write(beside.file(), text() + &camera + "hlsVariant: none\n").expect("written");
     accepts(program, &text()).await.expect_err("there is no such variant");
 
     let mut keeper = beside.keeper(&pulls);
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::NotYet, "MediaMTX may be starting");
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::Written);
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::NotYet, "MediaMTX may be starting");
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::Written);
     assert!(text().contains("gate") && !text().contains("hlsVariant"), "{}", text());
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::AsItWas);
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::AsItWas);
 
     let _server = Process::start(program, &[beside.file().to_str().expect("text")]);
     wait_for("MediaMTX answers", async || beside.mediamtx.sample(&beside.clock).await.is_ok()).await;
     pulls.order(PullOrders::default());
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::Written, "it may have begun with the old one");
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::AsItWas);
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::Written, "MediaMTX may have started with the old file");
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::AsItWas);
 }
 
 #[tokio::test(start_paused = true)]
 async fn users_change_whatever_else_is_wrong_with_a_new_file() {
     crate::edge::tls::install_crypto();
-    // No MediaMTX runs, nor tries the file.
+    // MediaMTX is not running and cannot validate the file.
     let beside = Beside::with("/no/such/program".into()).expect("a configuration");
     let (pulls, _events) = Pulls::start(Arc::clone(&beside.mediamtx), None);
     let keeper = |user: &str| {
@@ -173,7 +173,7 @@ async fn users_change_whatever_else_is_wrong_with_a_new_file() {
         ServerFileWriter { pulls: None, config: watch::channel(config).1, ..beside.keeper(&pulls) }
     };
     beside.settings("# nothing yet\n");
-    assert_eq!(keeper("anna").look().await.expect("it looks"), Kept::Written);
+    assert_eq!(keeper("anna").look().await.expect("sync succeeds"), Kept::Written);
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let taken = format!("rtmp: yes\nrtmpAddress: {}\n", taken.local_addr().expect("bound"));
     for (before, user, own) in [("anna", "ben", "hls: [\n"), ("ben", "carl", &taken)] {
@@ -193,11 +193,11 @@ async fn settings_change_beside_a_camera_that_publishes_and_one_that_is_pulled_a
     beside.settings("# nothing yet\n");
     let (pulls, _events) = Pulls::start(Arc::clone(&beside.mediamtx), None);
     let mut keeper = beside.keeper(&pulls);
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::Written, "or MediaMTX could not start");
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::Written, "MediaMTX needs a file to start");
     beside.settings("pathDefaults:\n  recordDeleteAfter: 2d\n");
     pulls.order(PullOrders::default());
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::Written);
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::AsItWas);
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::Written);
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::AsItWas);
 
     let program = beside.program.to_str().expect("text");
     let _server = Process::start(program, &[beside.file().to_str().expect("text")]);
@@ -218,24 +218,24 @@ async fn settings_change_beside_a_camera_that_publishes_and_one_that_is_pulled_a
     })
     .await;
     let before = beside.connected().await;
-    // Its entry is wrong by now.
+    // Simulate a camera whose inventory entry has become invalid.
     let keep = pull.pop().into_iter().map(|camera| camera.name.clone()).collect();
     pulls.order(PullOrders { pull, keep, ..PullOrders::default() });
 
     beside.settings("pathDefaults:\n  recordDeleteAfter: 30d\npaths:\n  new:\n    runOnReady: \"true\"\n");
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::Written);
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::Written);
     wait_for("the archive", async || beside.record_delete_after().await == "30d").await;
     let text = std::fs::read_to_string(beside.file()).expect("there");
-    assert!(text.contains("far:") && text.contains("yard:"), "the pulled cameras stand in it: {text}");
+    assert!(text.contains("far:") && text.contains("yard:"), "the file lists the pulled cameras: {text}");
     assert_eq!(beside.connected().await, before);
 
-    // Who is connected is no user by then, and stays.
+    // Connected clients stay connected after they lose access.
     for user in ["anna", "ben"] {
         let users = vec![User::named(user, "s3cret", [Action::Read])];
         let access = Some(Access { users, ..Access::of_everybody() });
         let config = watch::channel(Arc::new(Config { access, ..(*beside.config).clone() })).1;
         let kept = ServerFileWriter { config, ..beside.keeper(&pulls) }.look().await;
-        assert_eq!(kept.expect("it looks"), Kept::Written);
+        assert_eq!(kept.expect("sync succeeds"), Kept::Written);
         wait_for("the new user", async || {
             let users = beside.in_force("global").await["authInternalUsers"].to_string();
             users.contains(user) && !users.contains("\"any\"")
@@ -243,42 +243,42 @@ async fn settings_change_beside_a_camera_that_publishes_and_one_that_is_pulled_a
         .await;
         assert_eq!(beside.connected().await, before);
     }
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::Written, "everybody may again");
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::Written, "authentication is off again");
 
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let taken = taken.local_addr().expect("bound");
     for (own, why) in [
-        ("rtmp: maybe\n", "MediaMTX refuses it: json"),
-        (&format!("rtmp: yes\nrtmpAddress: {taken}\n"), "another program has this port"),
+        ("rtmp: maybe\n", "MediaMTX rejects the configuration: json"),
+        (&format!("rtmp: yes\nrtmpAddress: {taken}\n"), "the port is in use by another program"),
         (
             "hls: yes\nhlsAddress: 127.0.0.1:0\nhlsEncryption: yes\nhlsServerCert: /no/such.crt\nhlsServerKey: /a\n",
             "/no/such.crt",
         ),
     ] {
         beside.settings(own);
-        let refused = format!("{:#}", keeper.look().await.expect_err("MediaMTX would end"));
+        let refused = format!("{:#}", keeper.look().await.expect_err("MediaMTX would exit"));
         assert!(refused.contains(why), "{refused}");
     }
     let mut config = (*beside.config).clone();
     config.mediamtx.rendered.program = "/no/such/program".to_owned();
     beside.settings("pathDefaults:\n  recordDeleteAfter: 29d\n");
     let mut untried = ServerFileWriter { config: watch::channel(Arc::new(config)).1, ..beside.keeper(&pulls) };
-    let refused = format!("{:#}", untried.look().await.expect_err("MediaMTX might end"));
-    assert!(refused.contains("mediamtx.program names it"), "{refused}");
+    let refused = format!("{:#}", untried.look().await.expect_err("MediaMTX might exit"));
+    assert!(refused.contains("check mediamtx.program"), "{refused}");
 
     beside.settings("pathDefaults:\n  recordDeleteAfter: 31d\n  runOnReady: \"true\"\n");
-    let Kept::Waits(cuts) = keeper.look().await.expect("it looks") else { panic!("somebody is connected") };
+    let Kept::Waits(cuts) = keeper.look().await.expect("sync succeeds") else { panic!("clients are connected") };
     assert_eq!(cuts, ["pathDefaults.runOnReady"]);
-    wait_for("what cuts nobody", async || beside.record_delete_after().await == "31d").await;
+    wait_for("the non-disruptive setting", async || beside.record_delete_after().await == "31d").await;
     assert_eq!(beside.connected().await, before);
     drop(near);
     pulls.order(PullOrders::default());
-    wait_for("nobody to be connected", async || beside.sample().await.sessions.is_empty()).await;
-    assert_eq!(keeper.look().await.expect("it looks"), Kept::Written);
+    wait_for("all clients to disconnect", async || beside.sample().await.sessions.is_empty()).await;
+    assert_eq!(keeper.look().await.expect("sync succeeds"), Kept::Written);
 }
 
-/// Orders so many cameras, one of which serves a single connection, and then none; how long it took until MediaMTX had the
-/// paths, and until it had them no more.
+/// Assigns `many` cameras, one of which accepts only a single connection, and then removes them all. Returns how long
+/// MediaMTX took to add the paths and to remove them.
 async fn many_cameras_come_and_go(beside: &Beside, many: usize, by_file: Option<PathsByFile>) -> [Duration; 2] {
     let name = |n: usize| if n == 0 { "single".to_owned() } else { format!("site/cam{n}") };
     let entry = |n: usize| {
@@ -296,7 +296,7 @@ async fn many_cameras_come_and_go(beside: &Beside, many: usize, by_file: Option<
         pulls.order(orders);
         let has_them = async {
             loop {
-                match events.recv().await.expect("it goes on") {
+                match events.recv().await.expect("the task is running") {
                     Event::PathsCompared(report) if report.ours.len() == wanted => return,
                     Event::PathsCompared(_) => {}
                     other => panic!("{other:?}"),
@@ -309,17 +309,17 @@ async fn many_cameras_come_and_go(beside: &Beside, many: usize, by_file: Option<
         let listed = file.matches("/cam").count();
         assert_eq!(listed, if is_by_file { wanted.saturating_sub(1) } else { 0 }, "{file}");
         assert!(file.starts_with("# Ingestion node of mtxfleet"), "{file}");
-        assert!(!file.contains("single"), "another node may have it when MediaMTX starts again");
+        assert!(!file.contains("single"), "another node may own this camera by the time MediaMTX restarts");
     }
     took
 }
 
-/// A MediaMTX with a file that the agent wrote, and a camera that publishes there.
+/// Starts MediaMTX with a file that the agent wrote, and a camera that publishes to it.
 async fn with_a_publisher(beside: &Beside) -> [Process; 2] {
     crate::edge::tls::install_crypto();
     beside.settings("# nothing yet\n");
     let (pulls, _events) = Pulls::start(Arc::clone(&beside.mediamtx), None);
-    assert_eq!(beside.keeper(&pulls).look().await.expect("it looks"), Kept::Written);
+    assert_eq!(beside.keeper(&pulls).look().await.expect("sync succeeds"), Kept::Written);
     let server = Process::start(beside.program.to_str().expect("text"), &[beside.file().to_str().expect("text")]);
     wait_for("MediaMTX listens", async || tokio::net::TcpStream::connect(beside.rtsp).await.is_ok()).await;
     let near = RealServer::publisher(&format!("rtsp://{}/near", beside.rtsp), Duration::from_secs(1));
@@ -341,7 +341,7 @@ async fn many_cameras_come_and_go_by_the_file_and_who_is_connected_stays() {
     assert_eq!(beside.connected().await, before);
 }
 
-/// Run by hand.
+/// A benchmark that is run manually.
 #[tokio::test]
 #[ignore = "a measurement: cargo test -p mtxfleet --lib six_hundred_cameras -- --ignored --nocapture"]
 async fn six_hundred_cameras_by_the_file_and_one_by_one() {
@@ -349,7 +349,7 @@ async fn six_hundred_cameras_by_the_file_and_one_by_one() {
     let _running = with_a_publisher(&beside).await;
     let by_file = PathsByFile::new(beside.file(), beside.program.display().to_string());
     let [come, go] = many_cameras_come_and_go(&beside, 600, Some(by_file)).await;
-    println!("by the file: {come:?} until MediaMTX has 600 paths, {go:?} until it has none of them");
+    println!("through the file: {come:?} to add 600 paths, {go:?} to remove them");
     let [come, go] = many_cameras_come_and_go(&beside, 600, None).await;
     println!("one by one: {come:?}, {go:?}");
 }
@@ -363,5 +363,5 @@ async fn mediamtx_says_what_is_wrong_with_a_file_and_repeats_no_password() {
         panic!("no such source")
     };
     assert!(!why.is_empty() && !why.contains("s3cret"), "{why}");
-    let Err(Refusal::Untried(_)) = accepts("/no/such/program", "").await else { panic!("it cannot be known") };
+    let Err(Refusal::Untried(_)) = accepts("/no/such/program", "").await else { panic!("validation needs the program") };
 }

@@ -1,4 +1,5 @@
-//! The fleet's settings in `node.state_dir`: there before they are in force, and read by every command of this machine.
+//! Stores the fleet settings in `node.state_dir`. The agent saves them before they take effect, and every command on
+//! this machine reads them from there.
 
 use std::path::Path;
 
@@ -10,18 +11,19 @@ use crate::edge::state_dir;
 
 pub const FILE: &str = "settings.json";
 
-/// Beside `agent.toml`, from `mtxfleet init`: what the fleet begins with. The agent takes it up, and removes it.
+/// The file next to `agent.toml` in which `mtxfleet init` puts a new fleet's initial settings. The agent imports and
+/// then deletes it.
 pub const FIRST: &str = "settings.toml";
 
 /// An empty file next to `agent.toml`. It records that the fleet was closed, and outlasts the loss of `node.state_dir`.
 pub const CLOSED_MARKER: &str = "starts-closed";
-
-/// For the agent's user only: it holds passwords.
+/// The contents of the settings file. Only the agent's account may read it, because it contains passwords.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Saved {
-    /// Made of the cluster key: a machine that was another fleet's has its users, too.
+    /// A tag derived from the cluster key. It prevents a machine that joins another fleet from keeping the old fleet's
+    /// users.
     fleet: String,
-    /// Others have said that the fleet has none.
+    /// True if peers have confirmed that the fleet has no settings.
     #[serde(default)]
     pub none: bool,
     pub history: History,
@@ -32,13 +34,13 @@ impl Saved {
         Self { fleet: tag(&history, key), none, history }
     }
 
-    /// What holds, where this node knows that.
+    /// Returns the text of the current settings, or `None` if this node does not know them yet.
     pub fn text(&self) -> Option<&str> {
         let newest = self.history.newest().map(|newest| newest.text.as_str());
         newest.or(self.none.then_some(""))
     }
 
-    /// `None` for what another fleet has left.
+    /// Returns `None` if the settings were saved by another fleet.
     pub fn if_of(self, cluster: &Cluster) -> Option<Self> {
         let is_ours = cluster.good_keys().any(|key| tag(&self.history, key) == self.fleet);
         is_ours.then_some(self)
@@ -49,8 +51,8 @@ fn tag(history: &History, key: &ClusterKey) -> String {
     key.settings_tag(history.known())
 }
 
-/// What holds by the files of this machine, and then what held before it: the newest text may not go with a node's own file, and its agent
-/// has to start all the same. None where the files say nothing, or may not be read.
+/// Returns the saved versions of the settings, newest first. The agent falls back to an older version if the newest
+/// conflicts with its own file. The list is empty if nothing is saved or the files are unreadable.
 pub fn texts(state_dir: &Path, folder: &Path, cluster: &Cluster) -> Vec<String> {
     let saved = std::fs::read(state_dir.join(FILE)).ok();
     let saved = saved.and_then(|content| state_dir::state::<Saved>(&content).ok()?.if_of(cluster)).unwrap_or_default();

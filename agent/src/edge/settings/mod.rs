@@ -1,13 +1,15 @@
-//! The fleet's settings on this node: changed here, heard from other agents, and handed to whoever reads the configuration.
+//! Replicates the fleet settings on this node. It accepts changes from the API, fetches newer versions from other
+//! agents, and triggers a configuration reload when the current version changes.
 //!
 //! ```text
-//!  POST /v1/settings --change--+                       +--> disk, before the rest
+//!  POST /v1/settings --change--+                       +--> disk (first)
 //!                              v                       |
-//!  gossip: who knows others --> History ---------------+--> reload of the configuration
-//!      (text from its agent)                           |
-//!                                                      +--> gossip: which version is in force here
+//!  gossip: newer version -----> History ---------------+--> configuration reload
+//!      (fetched over HTTP)                             |
+//!                                                      +--> gossip: version in effect here
 //! ```
-//! Gossip carries no text. `mtxfleet-fleet-settings` says which version holds, `config/overlay.rs` what may stand in one.
+//! Gossip carries only version IDs. `mtxfleet-fleet-settings` decides which version wins, and `config/overlay.rs` lists
+//! the allowed keys.
 
 pub mod closed;
 pub mod disk;
@@ -34,29 +36,28 @@ use crate::config::{Cluster, ClusterKey};
 use crate::node::event::Event;
 use crate::node::verdict::kinds;
 
-/// Whoever hears one other node hears the rest within moments.
+/// How long gossip takes to reveal all peers once this node has found the first one.
 const HEARD_ALL: Duration = Duration::from_secs(3);
-/// After an agent that did not answer nobody is asked for so long. Looks at the fleet are as frequent.
+/// The delay after a failed fetch before any peer is tried again. It matches the interval of fleet snapshots.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
-/// An own file that did not go with them may have been corrected.
+/// How often to retry settings that conflicted with this node's own file, which may have been corrected since.
 const TRY_AGAIN: Duration = Duration::from_secs(60);
 
 /// The warning that this node stays closed is logged only once.
 static STAYS_CLOSED: Once = Once::new();
-
-/// All errors that a text would bring with it on this node.
+/// Returns all errors that a settings text would cause on this node.
 pub type Check = Arc<dyn Fn(&str) -> Vec<String> + Send + Sync>;
 
 pub struct SettingsKeeper {
     pub cluster: Cluster,
     pub file: StateFile<Saved>,
-    /// What the file held, if it is this fleet's.
+    /// The saved settings, or the default if the file belonged to another fleet.
     pub saved: Saved,
-    /// [`disk::FIRST`], where there is one.
+    /// The path of [`disk::INITIAL_FILE`], which may not exist.
     pub first: PathBuf,
     pub check: Check,
-    /// The text in force; `None`: not known.
+    /// The text of the current settings, or `None` if they are not known yet.
     pub text: watch::Sender<Option<Arc<str>>>,
     pub history: watch::Sender<Arc<History>>,
     pub reloads: mpsc::Sender<ReloadOrder>,
@@ -64,38 +65,38 @@ pub struct SettingsKeeper {
     pub snapshots: watch::Receiver<Arc<Snapshot>>,
     pub client: reqwest::Client,
     pub agent_login: AgentLogin,
-    /// MediaMTX's file lacks the users of the configuration.
+    /// True while MediaMTX's configuration file lacks the configured users.
     pub unwritten: watch::Receiver<bool>,
-    /// [`SettingsReport::waits`], as it was told last.
+    /// The last reported value of [`SettingsReport::waits`].
     pub waits: bool,
-    /// When this node's own file did not go with them last.
+    /// When the settings last failed to load together with this node's own file.
     pub refused: Option<Instant>,
 }
 
-/// What an agent answered that was asked for its versions.
+/// The result of fetching versions from a peer.
 struct Heard {
     from: NodeId,
-    /// What it was said to know then.
+    /// The digest of known versions that the peer had gossiped when the fetch started.
     known: u64,
     versions: anyhow::Result<Vec<Arc<Version>>>,
 }
 
 impl SettingsKeeper {
-    /// Until nobody wants anything any more.
+    /// Runs until the event loop ends.
     pub async fn run(mut self, mut changes: mpsc::Receiver<SettingsRequest>) {
         self.begin().await;
-        // One at a time.
+        // Only one fetch runs at a time.
         let mut asking = JoinSet::<Heard>::new();
-        // Who had nothing new, and what both knew then.
+        // Peers that had nothing new. They are not queried again until either side's history changes.
         let mut in_vain = InVain::new();
-        // Since when somebody knows others than this node, though none that is newer.
+        // The time since which a peer has had a different history, but no newer current version.
         let mut differ: Option<Instant> = None;
         let mut failed: Option<Instant> = None;
         let mut met: Option<Instant> = None;
         loop {
             tokio::select! {
                 Some((order, answer)) = changes.recv() => {
-                    // Who asked may have gone.
+                    // The client may have disconnected.
                     let _ = answer.send(self.change(order).await);
                 }
                 Some(Ok(heard)) = asking.join_next() => {
@@ -112,7 +113,7 @@ impl SettingsKeeper {
                                 in_vain.insert(heard.from, (heard.known, before));
                             }
                         }
-                        Err(error) => tracing::warn!(node = %heard.from, "its settings cannot be had: {error:#}"),
+                        Err(error) => tracing::warn!(node = %heard.from, "cannot fetch the fleet settings from this node: {error:#}"),
                     }
                 }
                 Ok(()) = self.unwritten.changed() => self.report().await,
@@ -129,7 +130,7 @@ impl SettingsKeeper {
             }
             let (newer, others) = self.knows_others(&now, &in_vain);
             differ = others.is_some().then(|| differ.unwrap_or_else(Instant::now));
-            // Most of these are about to ask this node.
+            // Wait first, because most of these peers are only behind and are about to fetch from this node.
             let others = others.filter(|_| differ.is_some_and(|since| since.elapsed() >= HEARD_ALL));
             let may_ask = asking.is_empty() && failed.is_none_or(|failed| failed.elapsed() >= ASK_AGAIN);
             if may_ask && let Some((member, known)) = newer.or(others) {
@@ -144,29 +145,30 @@ impl SettingsKeeper {
         }
     }
 
-    /// Takes up what `mtxfleet init` wrote, where nothing is known yet.
+    /// Imports the initial settings from `mtxfleet init` if there is no history yet, then applies the saved settings.
     async fn begin(&mut self) {
         if let Ok(text) = std::fs::read_to_string(&self.first) {
             let mut is_saved = true;
             let (mut history, by) = (self.saved.history.clone(), "mtxfleet init".to_owned());
-            let change = Change { text, by, why: "the fleet begins".to_owned(), ..Change::default() };
-            // Refused where anything is known.
+            let change = Change { text, by, why: "initial settings".to_owned(), ..Change::default() };
+            // This fails if a history already exists.
             if history.change(change, random(), Clock::wall()).is_ok() {
                 self.saved = Saved::of(history, false, &self.cluster.key);
                 is_saved = self.save().await;
             }
             if is_saved && let Err(error) = std::fs::remove_file(&self.first) {
-                tracing::warn!(file = %self.first.display(), %error, "the fleet's first settings are taken up; remove this file");
+                tracing::warn!(file = %self.first.display(), %error, "the initial fleet settings were imported, but their file cannot be deleted; remove it manually");
             }
         }
         self.history.send_replace(Arc::new(self.saved.history.clone()));
         if self.saved.text().is_some() {
-            // Those saved under a key that is being replaced would be another fleet's once that is taken away.
+            // Tag the settings with the current key. After a key rotation, the old tag would make them look like
+            // another fleet's.
             let of_this_key = Saved::of(self.saved.history.clone(), self.saved.none, &self.cluster.key);
             if std::mem::replace(&mut self.saved, of_this_key) != self.saved {
                 self.save().await;
             }
-            // The agent may have started with older ones.
+            // The agent may have started with an older version.
             self.reload().await;
         }
         self.report().await;
@@ -175,7 +177,7 @@ impl SettingsKeeper {
     async fn change(&mut self, order: SettingsOrder) -> Result<SettingsVersion, SettingsRefusal> {
         let SettingsOrder { from, text, by, why, settles } = order;
         if text.len() > LONGEST {
-            return Err(SettingsRefusal::Wrong(format!("the settings are longer than {} KiB", LONGEST >> 10)));
+            return Err(SettingsRefusal::Wrong(format!("the settings are larger than {} KiB", LONGEST >> 10)));
         }
         let has_settings =
             |member: &MemberView| member.settings.as_ref().is_some_and(|report| report.version.is_some());
@@ -198,7 +200,7 @@ impl SettingsKeeper {
             return Err(SettingsRefusal::Wrong(errors.join("\n")));
         }
         let view = history.view(&version);
-        tracing::info!(version = %version.id, by = version.by, why = version.why, "the fleet's settings are changed here");
+        tracing::info!(version = %version.id, by = version.by, why = version.why, "fleet settings changed on this node");
         self.put(Saved::of(history, false, &self.cluster.key)).await;
         Ok(view)
     }
@@ -221,12 +223,12 @@ impl SettingsKeeper {
         let mut history = self.saved.history.clone();
         if history.take(versions) {
             let version = history.newest().map(|newest| newest.id.to_string()).unwrap_or_default();
-            tracing::info!(node = %from, version, "settings of the fleet heard from another node");
+            tracing::info!(node = %from, version, "received fleet settings from another node");
             self.put(Saved::of(history, false, &self.cluster.key)).await;
         }
     }
 
-    /// On disk, then in force, then told.
+    /// Saves the settings, applies them, and then reports them to peers.
     async fn put(&mut self, saved: Saved) {
         let before = self.saved.text().map(str::to_owned);
         self.saved = saved;
@@ -238,16 +240,16 @@ impl SettingsKeeper {
         self.report().await;
     }
 
-    /// Whether they are on disk.
+    /// Writes the settings to disk. Returns true on success.
     async fn save(&self) -> bool {
         let saved = self.file.save(Some(self.saved.clone())).await;
         if let Err(error) = &saved {
-            tracing::error!(%error, "the fleet's settings are not on disk; free space in node.state_dir");
+            tracing::error!(%error, "cannot save the fleet settings; check the free space in node.state_dir");
         }
         saved.is_ok()
     }
 
-    /// Notes whether this node's configuration goes with them.
+    /// Reloads the configuration with the current settings, and records whether that failed.
     async fn reload(&mut self) {
         if !self.cluster.starts_closed && self.saved.text().is_some_and(closed::is_closed) {
             let marker = self.first.with_file_name(disk::CLOSED_MARKER);
@@ -269,9 +271,10 @@ impl SettingsKeeper {
         let _ = self.node.send(Event::Settings(report)).await;
     }
 
-    /// A fleet of releases before has none, and whoever joins it is as open as the others.
+    /// Concludes that the fleet has no settings if no peer reports any. This happens in a fleet of older releases, and
+    /// the joining node then becomes as open as its peers.
     async fn find_out_that_there_are_none(&mut self, now: &Snapshot, met: &mut Option<Instant>) {
-        // Those that wait themselves do not know.
+        // Ignore peers that are still waiting for the settings themselves.
         let reports = others(now).map(|member| member.settings.as_ref());
         let settled: Vec<_> = reports.filter(|report| !report.is_some_and(|report| report.waits)).collect();
         *met = (!settled.is_empty()).then(|| met.unwrap_or_else(Instant::now));
@@ -279,13 +282,13 @@ impl SettingsKeeper {
         if has_none && met.is_some_and(|since| since.elapsed() >= HEARD_ALL) {
             if others_are_closed(now) {
                 return STAYS_CLOSED.call_once(warn_of_staying_closed);
-            }
-            tracing::info!("the fleet has no settings of its own: this node's file alone says who may come in");
+            }            tracing::info!("the fleet has no fleet settings, so only this node's agent.toml controls access");
             self.put(Saved::of(History::default(), true, &self.cluster.key)).await;
         }
     }
 
-    /// Somebody whose settings this node has not, and somebody who only knows other versions; not always the same one.
+    /// Picks two random peers to fetch from: one whose current version this node lacks, and one whose history merely
+    /// differs.
     fn knows_others<'a>(&self, now: &'a Snapshot, in_vain: &InVain) -> (Option<Knows<'a>>, Option<Knows<'a>>) {
         let history = &self.saved.history;
         let mine = history.known();
@@ -302,19 +305,19 @@ impl SettingsKeeper {
     }
 }
 
-/// By node: what it knew, and what this one did.
+/// For each peer that had nothing new, its history digest and this node's digest at that time.
 type InVain = BTreeMap<NodeId, (u64, u64)>;
 
-/// A member, and what it says to know.
+/// A peer and the digest of the versions that it knows.
 type Knows<'a> = (&'a MemberView, u64);
 
-/// For gossip.
+/// Builds this node's settings report for gossip.
 pub fn report(saved: &Saved, cluster: &Cluster) -> SettingsReport {
     let waits = saved.text().is_none() && cluster.starts_closed;
     SettingsReport { waits, ..saved.history.report() }
 }
 
-/// Other nodes whose agents answer.
+/// Returns the other live nodes that have advertised their agent's address.
 fn others(now: &Snapshot) -> impl Iterator<Item = &MemberView> {
     let of_others = now.fleet.members.iter().filter(|member| member.node != now.fleet.seen_by);
     of_others.filter(|member| member.liveness == Liveness::Alive && member.facts.is_some())
@@ -335,13 +338,12 @@ fn warn_of_staying_closed() {
          `mtxfleet settings adopt` on a node that has the users, or copy its [access] section into this node's agent.toml"
     );
 }
-
-/// Tells apart what is made at two nodes at once.
+/// Returns a random number, which distinguishes versions that two nodes create simultaneously.
 fn random() -> u32 {
     uuid::Uuid::new_v4().as_fields().0
 }
 
-/// Changes that were lost to another one, until somebody says what is to come of them.
+/// Reports changes that lost to a concurrent change, until an operator restores or discards them.
 pub fn finder(history: watch::Receiver<Arc<History>>) -> Finder {
     Box::new(move || {
         let history = history.borrow();
@@ -470,7 +472,7 @@ mod tests {
     #[tokio::test]
     async fn the_settings_on_disk_outlast_a_replacement_of_the_cluster_key() {
         crate::edge::tls::install_crypto();
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let cluster = |key: &str, next: &str| {
             let (key, next) = (key.repeat(32), next.repeat(32));
             let node = "node = { id = \"i1\", role = \"ingestion\", advertise = \"10.0.0.7\" }";
@@ -481,7 +483,7 @@ mod tests {
         let state = StateDir::open(folder.path(), Writer { node: id, instance: None }).expect("opened");
         let first = folder.path().join(disk::FIRST);
         std::fs::write(&first, "log.level = \"warn\"").expect("written");
-        // The agent starts anew at each step.
+        // The agent restarts at each step of the rotation.
         for cluster in [cluster("0f", "1e"), cluster("1e", "0f")] {
             keeper(folder.path(), &state, cluster).begin().await;
         }

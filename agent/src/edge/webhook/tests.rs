@@ -1,4 +1,4 @@
-//! Webhooks against a receiver on loopback.
+//! Tests webhook delivery against a mock receiver on loopback.
 
 use axum::Router;
 use axum::body::Bytes;
@@ -12,7 +12,7 @@ use super::*;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The secret and the signed message of the examples in the documentation of Standard Webhooks' libraries.
+/// The secret from the examples in the documentation of the Standard Webhooks libraries.
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 
 #[derive(Debug)]
@@ -21,7 +21,7 @@ struct Received {
     body: Bytes,
 }
 
-/// Answers what it is told to, in order, then 204; hands on what it got.
+/// A mock receiver. It returns the given responses in order and then 204, and records each request.
 struct Receiver {
     url: String,
     received: mpsc::UnboundedReceiver<Received>,
@@ -111,7 +111,7 @@ async fn an_event_arrives_signed_and_a_hook_gets_only_what_it_wants() {
     assert!(Clock::wall().0 / 1_000 - timestamp < 60);
     let key = STANDARD.decode(&SECRET["whsec_".len()..]).expect("base64");
     assert_eq!(header("webhook-signature"), signature(&key, "e2", timestamp, &got.body));
-    assert!(receiver.received.try_recv().is_err(), "an event came that the hook does not want");
+    assert!(receiver.received.try_recv().is_err(), "the hook received an event that it did not subscribe to");
     assert_eq!(other.next().await.headers["webhook-id"], "e1");
     assert_eq!(other.next().await.headers["webhook-id"], "e2");
 }
@@ -172,8 +172,8 @@ async fn a_receiver_that_takes_nothing_is_found_until_it_does() {
         assert!(webhooks.flush(LIMIT).await);
         found.push(finder().into_iter().map(|found| found.concerned.why).collect::<String>());
     }
-    let gone = "127.0.0.1#1: it answered 410 Gone, and is told nothing more";
-    assert_eq!(found, ["127.0.0.1#1: it answered 500 Internal Server Error", "", gone]);
+    let gone = "127.0.0.1#1: the receiver returned 410 Gone, so no more events are sent";
+    assert_eq!(found, ["127.0.0.1#1: the receiver returned 500 Internal Server Error", "", gone]);
 }
 
 #[tokio::test]
@@ -188,7 +188,7 @@ async fn a_receiver_that_is_back_gets_the_last_event_and_is_found_no_more() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(LIMIT, is_told_no_more).await.expect("it has the event");
+    tokio::time::timeout(LIMIT, is_told_no_more).await.expect("the event is delivered");
 }
 
 #[tokio::test]
@@ -206,7 +206,7 @@ async fn a_busy_receiver_may_ask_for_time_but_not_for_too_much() {
 
 #[tokio::test]
 async fn a_receiver_that_hangs_holds_up_neither_the_sender_nor_other_hooks() {
-    // It accepts and never answers.
+    // This listener accepts connections but never responds.
     let deaf = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let deaf_url = format!("http://{}/", deaf.local_addr().expect("address"));
     let mut receiver = receiver(Vec::new()).await;
@@ -218,7 +218,7 @@ async fn a_receiver_that_hangs_holds_up_neither_the_sender_nor_other_hooks() {
     webhooks.send(&event("e2", EventKind::NodeJoined { role: Role::Ingestion }));
     assert_eq!(receiver.next().await.headers["webhook-id"], "e2");
     let (_, hook) = &webhooks.hooks()[0];
-    // One may be on its way, out of the queue.
+    // One event may already have left the queue.
     assert!((9..=11).contains(&hook.dropped.load(Relaxed)), "{} dropped", hook.dropped.load(Relaxed));
     assert!(!webhooks.flush(Duration::from_millis(50)).await);
     drop(deaf);
@@ -244,7 +244,7 @@ async fn a_hook_that_stays_keeps_what_waits_for_it_and_one_that_goes_is_told_no_
 fn the_names_a_filter_may_give_are_those_of_the_events() {
     let known = |kind: EventKind| EventKind::NAMES.contains(&kind.name());
     assert!(known(EventKind::NodeSuspected) && known(EventKind::NodeJoined { role: Role::Ingestion }));
-    // The reference page has each of them, and no other.
+    // The reference page lists exactly these event types.
     let page = include_str!("../../../../docs/ref/http-api.md");
     let on_page: Vec<&str> = page
         .lines()

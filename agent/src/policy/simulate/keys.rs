@@ -1,11 +1,12 @@
-//! The keys of a policy, as `--set` gives them: those of an agent's configuration, and some by shorter names.
+//! Applies `--set KEY=VALUE` to a simulated policy. It accepts the policy keys of an agent's configuration and a few
+//! aliases.
 
 use mtxfleet_leader::engine::Policy;
 
 use crate::policy::keys::KEYS;
 use crate::terminal::table::Table;
 
-/// Names for what both roles have under names of their own, or what was first known by another one.
+/// Aliases: role-independent names for keys that differ by role, and former names of keys.
 const SHORT: [(&str, &[&str]); 3] = [
     ("per_node", &["cameras_per_node", "readers_per_node"]),
     ("bandwidth_per_node", &["inbound_per_node", "outbound_per_node"]),
@@ -13,10 +14,10 @@ const SHORT: [(&str, &[&str]); 3] = [
 ];
 
 /// # Errors
-/// What is wrong, with the key; the policy is then as it was.
+/// Fails with a message that names the key. The policy is then unchanged.
 pub(super) fn set(policy: &mut Policy, name: &str, text: &str) -> Result<(), String> {
     if name == "dry_run" {
-        policy.dry_run = text.parse().map_err(|_| format!("dry_run: {text:?} is neither true nor false"))?;
+        policy.dry_run = text.parse().map_err(|_| format!("dry_run: expected true or false, found {text:?}"))?;
         return Ok(());
     }
     let itself = [name];
@@ -26,12 +27,12 @@ pub(super) fn set(policy: &mut Policy, name: &str, text: &str) -> Result<(), Str
         Some(key) => key.set(policy, text).map_err(|problem| format!("{name}: {problem}")),
         None => {
             let names: Vec<_> = KEYS.iter().map(|known| known.name).collect();
-            Err(format!("{name}: no such key; there are {}", names.join(", ")))
+            Err(format!("{name}: unknown key; the keys are {}", names.join(", ")))
         }
     }
 }
 
-/// Every key with its present value.
+/// Returns a table of all keys with their values in `policy`.
 pub(super) fn help(policy: &Policy) -> Table {
     let mut table = Table::new(&["KEY", "DEFAULT", "MEANING"]);
     for key in &KEYS {

@@ -1,4 +1,4 @@
-//! What a simulation came to, as tables and as JSON.
+//! Formats the results of a simulation as tables or JSON.
 
 use mtxfleet_config_reader::units;
 use mtxfleet_leader::simulation::frontier::{Frontier, Point};
@@ -6,17 +6,16 @@ use mtxfleet_leader::simulation::{Comparison, Outcome, World};
 use serde_json::json;
 
 use crate::terminal::table::Table;
-
-/// Shares of viewer-seconds over capacity at which frontiers are compared.
+/// The service levels at which frontiers are compared, as the fraction of viewer-seconds over capacity.
 const LEVELS: [f64; 3] = [0.001, 0.0005, 0.0001];
 
-/// Dearer than its peer by less than this is the grid of the sweep, and no difference.
+/// A cost difference below this fraction comes from the step size of the sweep, and is not significant.
 const EQUAL: f64 = 0.0015;
 
 #[derive(Debug)]
 pub(super) struct Report<'a> {
     pub of: &'a Comparison<'a>,
-    /// Money an hour of a node costs.
+    /// The cost of one node per hour.
     pub price: f64,
 }
 
@@ -28,14 +27,15 @@ impl Report<'_> {
     pub(super) fn text(&self) -> String {
         let Comparison { what, unit, trace, world: World { per_node, lead, .. }, frontiers, .. } = self.of;
         let (peak, lead) = (trace.peak(), units::show_duration(*lead));
-        let mut text = format!("{what}, peak {peak:.0}; {per_node} {unit} a node, lead {lead}\n\n{}", self.rules());
+        let mut text = format!("{what}, peak {peak:.0}; {per_node} {unit} per node, lead time {lead}\n\n{}", self.rules());
         if let [own, .., _] = frontiers {
-            text += &format!("\nCost at equal service, in times the clairvoyant's node-hours:\n\n{}", self.levels());
+            text += &format!("\nCost at equal service, as a multiple of the ideal (clairvoyant) node-hours:\n\n{}", self.levels());
             for peer in frontiers.iter().filter(|peer| peer.setting != own.setting) {
                 text += &format!("\n{}", against(own, peer));
             }
             text +=
-                "\n\nThe points swept. Below 0, a reserve changes more keys than the spare (docs/ref/simulate.md):\n\n";
+                "\n\nAll simulated settings. A reserve below 0 also changes keys other than spare (see \
+                 docs/ref/simulate.md):\n\n";
             text += &self.points().to_string();
         }
         text
@@ -81,7 +81,7 @@ impl Report<'_> {
         for frontier in self.of.frontiers {
             let cell = |level: f64| match frontier.at(level) {
                 Some(point) => format!("{:.2} ({} {:.2})", point.cost, frontier.setting, point.setting),
-                None => "not within what was swept".to_owned(),
+                None => "outside the simulated range".to_owned(),
             };
             table.row(std::iter::once(frontier.name.to_owned()).chain(LEVELS.map(cell)).collect());
         }
@@ -104,7 +104,7 @@ impl Report<'_> {
     }
 
     /// # Errors
-    /// None that is known: every figure is a number.
+    /// Does not fail in practice, because all values are plain numbers and strings.
     pub(super) fn json(&self) -> serde_json::Result<String> {
         let (bound, fixed) = (self.node_hours("clairvoyant"), self.node_hours("fixed"));
         let rule = |(name, outcome): &(String, Outcome)| {
@@ -142,17 +142,17 @@ impl Report<'_> {
     }
 }
 
-/// How often a rule is cheaper than its peer at the peer's own points, and where it is worst.
+/// Summarizes how often `own` is cheaper than `peer` at equal service, and where it does worst.
 fn against(own: &Frontier, peer: &Frontier) -> String {
     let points = own.against(peer);
     let Some(worst) = points.iter().max_by(|a, b| a.cost.total_cmp(&b.cost)) else {
-        return format!("{} has no point that both reach.", peer.name);
+        return format!("There is no service level at which {} can be compared.", peer.name);
     };
     let cheaper = points.iter().filter(|point| point.cost < 1.0).count();
     let dearer = points.iter().filter(|point| point.cost > 1.0 + EQUAL).count();
     format!(
-        "At the {} points that both reach, those of {} and its own, {} is cheaper at {cheaper}, dearer by more than {:.2} % at {dearer}; \
-         at worst {:.3} times its cost, at {:.5} % over.",
+        "At {} service levels that can be compared with {}, {} is cheaper at {cheaper} and more than {:.2} \
+         % costlier at {dearer}. In the worst case it costs {:.3} times as much, at {:.5} % over capacity.",
         points.len(),
         peer.name,
         own.name,
@@ -162,7 +162,7 @@ fn against(own: &Frontier, peer: &Frontier) -> String {
     )
 }
 
-/// One line a seed follows.
+/// Returns an empty table to which [`seed`] adds one row per seed.
 pub(super) fn seeds() -> Table {
     Table::new(&["SEED", "AT 0.05 % OVER", "HPA", "AT 0.01 % OVER", "HPA", "POINTS", "CHEAPER", "WORST", "AT OVER"])
 }

@@ -1,4 +1,4 @@
-//! What the command line takes and refuses.
+//! Tests how `mtxfleet simulate` parses and validates its options.
 
 use clap::Parser;
 
@@ -31,7 +31,7 @@ fn a_policy_file_comes_before_the_flags_and_all_that_is_wrong_is_said_at_once() 
     std::fs::write(file.path(), wrong).expect("written");
     let words = ["--policy", name, "--set", "gain", "--target", "9", "--price=-1"];
     let error = line(&words).policy(&quiet()).expect_err("wrong").to_string();
-    for part in ["headrom", "--set gain", "9 is above max, 3", "--target 9", "--price -1", "2 fields"] {
+    for part in ["headrom", "--set gain", "9 is greater than max (3)", "--target 9", "--price -1", "2 fields"] {
         assert!(error.contains(part), "{part} in {error}");
     }
 }
@@ -54,20 +54,20 @@ fn the_policy_of_an_agents_configuration_is_simulated_as_it_stands() {
         let simulate = line(&[&["--policy", &name][..], words].concat());
         let policy = simulate.policy(&quiet()).expect("good");
         let leads = (policy.lead.assumed.as_secs(), simulate.world(&policy).lead.as_secs());
-        assert_eq!(leads, (seconds, seconds), "the policy's and its world's");
+        assert_eq!(leads, (seconds, seconds), "the policy and the simulation use the same lead time");
     }
     let wrong = line(&["--lead", "20s", "--set", "assumed_lead=4m"]);
-    assert_eq!(wrong.world(&wrong.policy(&quiet()).expect("good")).lead.as_secs(), 20, "the world is as it is");
+    assert_eq!(wrong.world(&wrong.policy(&quiet()).expect("good")).lead.as_secs(), 20, "--lead sets the simulated lead time");
     std::fs::write(file.path(), &whole).expect("written");
     let ingestion = line(&["--policy", &name, "--role", "ingestion"]).policy(&quiet()).expect("good");
-    assert_eq!((ingestion.min, ingestion.max), (1, 10), "as the file has it");
+    assert_eq!((ingestion.min, ingestion.max), (1, 10), "the values come from the file");
 
     std::fs::write(file.path(), "[distribution]\nheadrom = 1\nmin = 0\n").expect("written");
     let error = line(&["--policy", &name]).policy(&quiet()).expect_err("wrong").to_string();
-    assert!(error.contains(":2: distribution.headrom: is no known key; did you mean \"headroom\"?"), "{error}");
-    assert!(error.contains(":3: distribution.min: 0 does not do"), "{error}");
+    assert!(error.contains(":2: distribution.headrom: unknown key; did you mean \"headroom\"?"), "{error}");
+    assert!(error.contains(":3: distribution.min: 0 is not valid"), "{error}");
     std::fs::write(file.path(), "[cluster]\nname = \"x\"\n[distribution]\nmin = 1\n").expect("written");
-    let error = line(&["--policy", &name]).policy(&quiet()).expect_err("no agent takes it").to_string();
+    let error = line(&["--policy", &name]).policy(&quiet()).expect_err("an agent would reject this policy").to_string();
     assert!(error.contains("cluster.min_distribution"), "{error}");
 }
 
@@ -99,13 +99,13 @@ fn schedules_of_a_policy_file_are_simulated() {
     let at = |hour: usize| outcome.serving[hour * 720 + 360];
     assert_eq!((at(11), at(12), at(14), at(20)), (2, 5, 2, 1));
 
-    // One that nobody would run can be simulated.
+    // The simulator accepts values that an agent would reject.
     let less = schedule("less", 12, "1h", 1).replace("min = 1", "spare = -0.5");
     std::fs::write(file.path(), &less).expect("written");
     assert_eq!(simulate.policy(&trace).expect("good").schedules[0].spare, Some(-0.5));
     std::fs::write(file.path(), format!("{less}minn = 3\n")).expect("written");
     let error = simulate.policy(&trace).expect_err("wrong").to_string();
-    assert!(error.contains(":7: schedules.minn: is no known key"), "{error}");
+    assert!(error.contains(":7: schedules.minn: unknown key"), "{error}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Rows of the page that could take much memory, where somebody goes on beyond them.
+//! Checks that memory stays bounded when input exceeds the limits in `docs/ref/limits.md`.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -36,7 +36,7 @@ fn question(password: &str) -> Question {
 
 #[test]
 fn keys_without_an_end_are_given_up() {
-    alone(module_path!(), "keys_without_an_end_are_given_up", async {
+    alone(module_path!(), "endless_jwks_response_is_aborted", async {
         install_crypto();
         let endless = || Body::from_stream(futures::stream::repeat_with(|| Ok::<_, Infallible>(vec![b' '; 64 << 10])));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -49,7 +49,7 @@ fn keys_without_an_end_are_given_up() {
         let finder = doorman.finder("a".parse().expect("valid"));
 
         let before = most_memory();
-        // Of a key that nobody has seen.
+        // A token with an unknown key triggers a fetch of the key set.
         let allows = tokio::time::timeout(LIMIT, doorman.allows(&question("eyJhbGciOiJFZERTQSJ9.e30.AA"))).await;
         assert!(!allows.expect("in time"));
         let taken = most_memory() - before;
@@ -61,7 +61,7 @@ fn keys_without_an_end_are_given_up() {
 
 #[test]
 fn many_passwords_at_a_time_take_the_memory_of_a_few() {
-    alone(module_path!(), "many_passwords_at_a_time_take_the_memory_of_a_few", async {
+    alone(module_path!(), "concurrent_password_checks_use_bounded_memory", async {
         install_crypto();
         let users = vec![User::named("anna", password::hash("s3cret").expect("hashed"), [Action::Read])];
         let doorman = Doorman::new(Some(&Access { users, ..Access::of_everybody() }), Vec::new()).expect("made");
@@ -69,7 +69,7 @@ fn many_passwords_at_a_time_take_the_memory_of_a_few() {
         let tried = futures::future::join_all((0..100).map(|_| doorman.allows(&guess)));
         let allowed = tokio::time::timeout(LIMIT, tried).await.expect("in time");
         assert!(allowed.iter().all(|allowed| !allowed));
-        // Each takes 4 MiB.
+        // Each Argon2 check uses 4 MiB.
         let taken = most_memory() - before;
         assert!(taken < 100 << 20, "{taken} bytes");
     });
@@ -77,15 +77,15 @@ fn many_passwords_at_a_time_take_the_memory_of_a_few() {
 
 #[test]
 fn a_file_that_is_too_long_for_an_inventory_is_refused_and_not_read() {
-    alone(module_path!(), "a_file_that_is_too_long_for_an_inventory_is_refused_and_not_read", async {
-        let folder = tempfile::tempdir().expect("a folder");
+    alone(module_path!(), "oversized_inventory_is_rejected_without_reading_it_all", async {
+        let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("cameras.toml");
-        // It takes no room on the disk.
+        // The file is sparse, so it uses no disk space.
         std::fs::File::create(&path).and_then(|file| file.set_len(1 << 30)).expect("made");
         let (mut news, before) = (watch_file(path, ClusterKey::new([1; 32])), most_memory());
         let told = tokio::time::timeout(LIMIT, news.recv()).await.expect("in time");
         let Some(InventoryNews::Unavailable(why)) = told else { panic!("{told:?}") };
-        assert!(why.ends_with("is longer than 16 MiB"), "{why}");
+        assert!(why.ends_with("is larger than 16 MiB"), "{why}");
         let taken = most_memory() - before;
         assert!(taken < 200 << 20, "{taken} bytes");
     });
@@ -93,7 +93,7 @@ fn a_file_that_is_too_long_for_an_inventory_is_refused_and_not_read() {
 
 #[test]
 fn questions_without_an_end_take_the_resolver_no_memory() {
-    alone(module_path!(), "questions_without_an_end_take_the_resolver_no_memory", async {
+    alone(module_path!(), "endless_resolver_requests_use_bounded_memory", async {
         let resolver = Resolver::start(ResolverSettings {
             listen: ([127, 0, 0, 1], 0).into(),
             node: "d1".parse().expect("valid"),
@@ -107,7 +107,7 @@ fn questions_without_an_end_take_the_resolver_no_memory() {
         for _ in 0..100 {
             let mut client = TcpStream::connect(resolver.local_addr()).await.expect("connects");
             client.write_all(b"DESCRIBE rtsp://127.0.0.1/cam1 RTSP/1.0\r\nX-Long: ").await.expect("sent");
-            // It may be closed before all is written.
+            // The resolver may close the connection before the write completes.
             let _ = tokio::time::timeout(LIMIT, client.write_all(&piece)).await.expect("in time");
             clients.push(client);
         }

@@ -1,10 +1,11 @@
-//! `docs/ref/limits.md` says what the code does.
+//! Checks that the limits in `docs/ref/limits.md` match the constants in the source code.
 
 pub(in crate::edge) mod memory;
 
 const PAGE: &str = include_str!("../../../../docs/ref/limits.md");
 
-/// What a row says, and how the code has it.
+/// For each row of the page: part of its text, the source that defines the limit, and snippets that this source must
+/// contain.
 const LIMITS: [(&str, &str, &[&str]); 27] = [
     (
         "connections to the HTTP API, at each of its addresses | 1,536, half of them from one address |",
@@ -14,59 +15,59 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     (
         "over 64 KiB that clients take at a time | 128 MiB |",
         concat!(include_str!("../../../server/api/src/serve.rs"), include_str!("../../../server/api/src/budget.rs")),
-        &["answers: 128 << 20,", "const LONG: usize = 64 * 1024;"],
+        &["answers: 128 << 20,", "const MIN_COUNTED_BYTES: usize = 64 * 1024;"],
     ),
     (
         "slowly | 15 s for each 64 KiB |",
         include_str!("../../../server/api/src/serve.rs"),
-        &["from_secs(15)", "ENOUGH: usize = 64 * 1024;"],
+        &["from_secs(15)", "MIN_PROGRESS_BYTES: usize = 64 * 1024;"],
     ),
     (
         "body | 64 KiB; 256 KiB of",
         include_str!("../../../server/api/src/orders.rs"),
-        &["const BODY: usize = 64 * 1024;", "4 * BODY"],
+        &["const MAX_BODY_BYTES: usize = 64 * 1024;", "4 * MAX_BODY_BYTES"],
     ),
     (
         "clients of `/v1/events` | 1,024, half of them from one address |",
         include_str!("../../../server/api/src/feed.rs"),
-        &["const CLIENTS: usize = 1024;"],
+        &["const MAX_CLIENTS: usize = 1024;"],
     ),
     (
         "that such a client names | 100 |",
         include_str!("../../../core/wire/src/event.rs"),
-        &["pub const MOST_NAMED: usize = 100;"],
+        &["pub const MAX_WORKER_FILTERS: usize = 100;"],
     ),
     (
         "legs in an event | 400 |",
         include_str!("../../../server/api/src/feed/frame.rs"),
-        &["const LEGS_AT_ONCE: usize = 400;"],
+        &["const MAX_LEGS_PER_EVENT: usize = 400;"],
     ),
-    ("is behind | 256 |", include_str!("../../../server/api/src/feed.rs"), &["const BEHIND_AT_MOST: usize = 256;"]),
+    ("is behind | 256 |", include_str!("../../../server/api/src/feed.rs"), &["const MAX_LAG: usize = 256;"]),
     (
         "recordings played at a time | 128 |",
         include_str!("../../../server/api/src/recordings.rs"),
-        &["const AT_A_TIME: usize = 128;"],
+        &["const MAX_CONCURRENT_PLAYBACKS: usize = 128;"],
     ),
     (
         "one recording asked for | 3,600 s |",
         include_str!("../../../server/api/src/recordings/asked.rs"),
-        &["const LONGEST: f64 = 3600.0;"],
+        &["const MAX_DURATION_SECONDS: f64 = 3600.0;"],
     ),
-    ("workers shown | 2,000,", include_str!("../../../server/api/src/workers.rs"), &["const AT_MOST: usize = 2_000;"]),
+    ("workers shown | 2,000,", include_str!("../../../server/api/src/workers.rs"), &["const MAX_RETURNED: usize = 2_000;"]),
     (
         "passwords tried at a time | 4, and 2 for recordings |",
         include_str!("../../../server/auth/src/lib.rs"),
-        &["const TRIED_AT_ONCE: usize = 4;", "const TRIED_HERE: usize = 2;"],
+        &["const MAX_CONCURRENT_CHECKS: usize = 4;", "const MAX_CONCURRENT_LOCAL_CHECKS: usize = 2;"],
     ),
     (
         "from one address | 4, of which a wrong one counts for 2 s |",
         include_str!("../../../server/api/src/auth.rs"),
-        &["const TRIED_AT_ONCE: usize = 4;", "const PAUSE: Duration = Duration::from_secs(2);"],
+        &["const MAX_ATTEMPTS_PER_ADDRESS: usize = 4;", "const FAILURE_DELAY: Duration = Duration::from_secs(2);"],
     ),
     (
         "keys of `access.jwks` | 256 KiB |",
         include_str!("../../../server/auth/src/jwt.rs"),
-        &["const LONGEST_SET: usize = 256 * 1024;"],
+        &["const MAX_JWKS_BYTES: usize = 256 * 1024;"],
     ),
     (
         "agent checks at a time | 64 |",
@@ -76,7 +77,7 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     (
         "neighbours | 200 |",
         include_str!("../../../server/mediamtx/src/settings.rs"),
-        &["const WARM_AT_MOST: usize = 200;"],
+        &["const MAX_WARM_STREAMS: usize = 200;"],
     ),
     (
         "not known yet | three quarters of `resolver.max_connections`, and 32 for a stream |",
@@ -106,17 +107,17 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     (
         "why they deliver nothing | 8 |",
         include_str!("../../../core/node/src/cameras/asking.rs"),
-        &["const AT_ONCE: usize = 8;"],
+        &["const MAX_CONCURRENT_REMOVALS: usize = 8;"],
     ),
     (
         "deliver nothing | 8 KiB,",
         include_str!("../../../core/wire/src/cameras.rs"),
-        &["const NAMES_SAID: usize = 8 << 10;", "const BESIDE_A_NAME: usize = 20;"],
+        &["const MAX_NAME_LIST_BYTES: usize = 8 << 10;", "const BYTES_PER_NAME_OVERHEAD: usize = 20;"],
     ),
     (
         "camera that a balancer holds | 10 s, 16 MiB |",
         include_str!("../../../media/ingest/src/ring.rs"),
-        &["const KEPT_FOR: Duration = Duration::from_secs(10);", "const MOST_BYTES: usize = 16 * 1024 * 1024;"],
+        &["const RETENTION: Duration = Duration::from_secs(10);", "const MAX_BYTES: usize = 16 * 1024 * 1024;"],
     ),
     (
         "reader of a relay, or viewer of a balancer | 2,048 frames, 16 MiB |",
@@ -126,23 +127,23 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     (
         "wait for a recording | 4,096 frames; 4 MiB for each stream, and 64 MiB",
         concat!(include_str!("../../../ai-client/src/assembly.rs"), include_str!("../../../ai-client/src/budget.rs")),
-        &["const MOST_HELD: usize = 4096;", "const OWN: usize = 4 << 20;", "const COMMON: usize = 64 << 20;"],
+        &["const MAX_HELD_FRAMES: usize = 4096;", "const PER_STREAM_BYTES: usize = 4 << 20;", "const SHARED_BYTES: usize = 64 << 20;"],
     ),
     (
         "segments listed without a time | 2,880",
         include_str!("../../../server/api/src/recordings/folders.rs"),
-        &["const NEWEST: usize = 2_880;"],
+        &["const MAX_NEWEST_SEGMENTS: usize = 2_880;"],
     ),
 ];
 
 #[test]
 fn each_row_of_the_page_is_the_bound_that_the_code_has() {
     let rows: Vec<&str> = PAGE.lines().filter(|line| line.starts_with("| ")).skip(1).collect();
-    assert_eq!(rows.len(), LIMITS.len(), "a row without its constant, or the reverse");
+    assert_eq!(rows.len(), LIMITS.len(), "the page and this test list different numbers of limits");
     for (says, code, has) in LIMITS {
         assert!(rows.iter().any(|row| row.contains(says)), "{says} is not on docs/ref/limits.md");
         for constant in has {
-            assert!(code.contains(constant), "{says} is not so: there is no {constant:?}");
+            assert!(code.contains(constant), "{says} does not match the code, which has no {constant:?}");
         }
     }
 }

@@ -1,14 +1,16 @@
-//! The one secret that members share, and what is derived from it.
+//! The cluster key, which is the one secret that all nodes share. The fleet's internal passwords, tokens and
+//! certificates are derived from it.
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
 use super::credentials::Credentials;
 
-/// User name of the fleet's own credential in every member's MediaMTX.
+/// The user name of the fleet's internal account on every node's MediaMTX.
 pub const FLEET_USER: &str = "fleet";
 
-/// The label keeps this use of the key apart from the gossip's seal, and from each other.
+/// Each use of the key has its own label, which keeps the derived values independent of each other and of gossip
+/// encryption.
 const FLEET_PASSWORD_LABEL: &[u8] = b"mtxfleet fleet password v1";
 
 const AGENT_TOKEN_LABEL: &[u8] = b"mtxfleet agent token v1";
@@ -25,7 +27,7 @@ const TICKET_LABEL: &[u8] = b"mtxfleet ticket v1";
 
 const INVENTORY_LABEL: &[u8] = b"mtxfleet camera inventory v1";
 
-/// 32 bytes, written as 64 hexadecimal digits. `Debug` shows none of them.
+/// A 32-byte key, written as 64 hexadecimal digits. Its `Debug` output omits the key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ClusterKey([u8; 32]);
 
@@ -36,11 +38,11 @@ impl ClusterKey {
     }
 
     /// # Errors
-    /// What is wrong with the text, without showing it.
+    /// Fails if the text is not 64 hexadecimal digits. The message does not include the text.
     pub fn from_hex(text: &str) -> Result<Self, String> {
         let digits: Option<Vec<u32>> = text.trim().chars().map(|c| c.to_digit(16)).collect();
         let Some(digits) = digits.filter(|digits| digits.len() == 64) else {
-            return Err("must be 64 hexadecimal digits; make one with: openssl rand -hex 32".to_owned());
+            return Err("must be 64 hexadecimal digits; generate a key with: openssl rand -hex 32".to_owned());
         };
         let mut bytes = [0; 32];
         for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
@@ -53,44 +55,45 @@ impl ClusterKey {
         &self.0
     }
 
-    /// Password of [`FLEET_USER`]: the first 32 hexadecimal digits of HMAC-SHA256 (RFC 2104) over a label, so that it
-    /// changes with the key and does not give it away.
+    /// Returns the password of [`FLEET_USER`]. It is the first 32 hexadecimal digits of an HMAC-SHA256 (RFC 2104) of a
+    /// label, so it changes with the key but does not reveal it.
     pub fn fleet_password(&self) -> String {
         self.derived::<16>(&[FLEET_PASSWORD_LABEL])
     }
 
-    /// What agents show each other over HTTP, derived in the same way: 64 hexadecimal digits.
+    /// Returns the bearer token that agents present to each other, as 64 hexadecimal digits.
     pub fn agent_token(&self) -> String {
         self.derived::<32>(&[AGENT_TOKEN_LABEL])
     }
 
-    /// The first 16 hexadecimal digits of HMAC-SHA256 over a label and `what`: nobody without the key can try passwords
-    /// on it.
+    /// Returns a keyed hash of inventory data, as 16 hexadecimal digits. The key prevents guessing camera passwords
+    /// from the published hash.
     pub fn inventory_hash(&self, what: &[u8]) -> String {
         self.derived::<8>(&[INVENTORY_LABEL, what])
     }
 
-    /// Of the certificate that agents show through TLS.
+    /// Returns the seed of the agents' TLS certificate.
     pub fn agent_seed(&self) -> [u8; 32] {
         self.mac(&[AGENT_TLS_LABEL])
     }
 
-    /// Of MediaMTX's. It is open to the world, and whoever breaks into it is not to pass for an agent.
+    /// Returns the seed of MediaMTX's TLS certificate. It is separate so that an attacker who compromises the publicly
+    /// exposed MediaMTX cannot impersonate an agent.
     pub fn server_seed(&self) -> [u8; 32] {
         self.mac(&[SERVER_TLS_LABEL])
     }
 
-    /// With which the fleet's settings go from agent to agent.
+    /// Returns the key that encrypts the fleet settings in transit between agents.
     pub fn settings_key(&self) -> [u8; 32] {
         self.mac(&[SETTINGS_LABEL])
     }
 
-    /// Tells whether settings on a disk are this fleet's.
+    /// Returns a tag that identifies saved settings as belonging to this fleet.
     pub fn settings_tag(&self, known: u64) -> String {
         self.derived::<16>(&[SETTINGS_TAG_LABEL, &known.to_be_bytes()])
     }
 
-    /// The first `BYTES` of HMAC-SHA256 over these, in hexadecimal.
+    /// Returns the first `BYTES` bytes of the HMAC-SHA256 of `parts`, in hexadecimal.
     fn derived<const BYTES: usize>(&self, parts: &[&[u8]]) -> String {
         self.mac(parts)[..BYTES].iter().map(|byte| format!("{byte:02x}")).collect()
     }

@@ -1,7 +1,9 @@
+//! A user name and password for Basic authentication.
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-/// User and password. `Debug` shows the user only, so that no log holds a password.
+/// A user name and password. The `Debug` output omits the password, so that it cannot end up in a log.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
     pub user: String,
@@ -9,7 +11,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Value of an `Authorization` header, scheme Basic (RFC 7617), for HTTP and RTSP alike.
+    /// Returns the `Authorization` header value for the Basic scheme (RFC 7617), which works for both HTTP and RTSP.
     pub fn basic(&self) -> String {
         format!("Basic {}", STANDARD.encode(format!("{}:{}", self.user, self.password)))
     }

@@ -1,31 +1,31 @@
-//! Errors of a configuration, all of them.
+//! The errors found in a configuration. They are collected and reported together, one per line.
 
-/// One error: where it is, and what to write instead.
+/// One error, with its location and a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError {
-    /// From 1; `None` when what is missing has no place in the file.
+    /// The line number, starting at 1. It is `None` if the error has no location, such as a missing section.
     pub line: Option<usize>,
-    /// Such as `drain.worker_deadline`; empty for errors of TOML itself.
+    /// The dotted key, such as `drain.worker_deadline`. It is empty for TOML syntax errors.
     pub key: String,
     pub problem: String,
-    /// A key that has to be there and is not.
+    /// True if the error is a missing required key.
     pub missing: bool,
-    /// It is in the fleet's settings, and not in this file.
+    /// True if the error is in the fleet settings rather than in the file.
     pub in_fleets: bool,
 }
 
-/// In place of a file's name.
+/// The file name shown for errors in the fleet settings.
 pub const FLEETS_TEXT: &str = "settings";
 
 impl ConfigError {
-    /// For a text that was never a file: its place instead of a line.
+    /// Replaces the line number with `location`, for text that did not come from a file.
     pub fn at_no_line(self, place: &str) -> Self {
         let key = self.key.strip_prefix("camera.").unwrap_or(&self.key);
         Self { line: None, key: format!("{place}: {key}"), ..self }
     }
 }
 
-/// Every error of one file, in the order of its lines. `Display` writes one line for each.
+/// All errors of one file, sorted by line. `Display` writes one line per error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigErrors {
     file: String,
@@ -54,7 +54,7 @@ impl ConfigErrors {
         self.errors.is_empty()
     }
 
-    /// One text for each.
+    /// Formats each error as `FILE:LINE: KEY: PROBLEM`.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         self.errors.iter().map(|error| {
             let line = error.line.map(|line| format!(":{line}")).unwrap_or_default();
@@ -64,7 +64,7 @@ impl ConfigErrors {
         })
     }
 
-    /// The first line; empty when there is none.
+    /// Returns the first formatted error, or an empty string if there is none.
     pub fn first(&self) -> String {
         self.lines().next().unwrap_or_default()
     }

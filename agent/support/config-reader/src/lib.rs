@@ -1,5 +1,7 @@
-//! How settings are read: a TOML file key by key, all of its errors at once, each with its line and what to write; and what
-//! stands in such files: quantities with a unit, secrets, the cluster key.
+//! Reads a TOML configuration key by key and collects all errors, each with its line and a suggested fix. Every
+//! component uses this crate to read and document its own section.
+//!
+//! The crate also defines common value types: quantities with units, addresses, secrets and the cluster key.
 
 pub mod addresses;
 pub mod cluster_key;

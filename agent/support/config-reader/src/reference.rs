@@ -1,14 +1,15 @@
-//! What the code that reads a file says of its keys: `docs/ref/config.md` and `docs/ref/agent.toml` are made of it.
+//! The descriptions of configuration keys, collected from the code that reads them. `docs/ref/config.md` and
+//! `docs/ref/agent.toml` are generated from these types.
 
-/// Sections in the order in which they are read.
+/// All sections, in the order in which they are read.
 #[derive(Debug, Default)]
 pub struct Reference(pub Vec<SectionEntry>);
 
 #[derive(Debug, Default)]
 pub struct SectionEntry {
-    /// Such as `balancer.haproxy`.
+    /// The dotted section name, such as `balancer.haproxy`.
     pub path: String,
-    /// Written as `[[path]]`, once for each.
+    /// True for an array of tables, written as `[[path]]`.
     pub is_repeated: bool,
     pub about: &'static str,
     pub keys: Vec<KeyEntry>,
@@ -17,28 +18,28 @@ pub struct SectionEntry {
 #[derive(Debug)]
 pub struct KeyEntry {
     pub name: &'static str,
-    /// Markdown.
+    /// The description, in Markdown.
     pub meaning: String,
     pub unset: Unset,
-    /// A value as TOML has it.
+    /// The default or an example value, in TOML syntax.
     pub example: String,
-    /// What may stand there, in Markdown; empty where the default shows that.
+    /// The allowed values, in Markdown. It is empty if the default makes them obvious.
     pub values: String,
 }
 
-/// What holds where a key is not set.
+/// What happens if a key is not set.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Unset {
-    /// [`KeyEntry::example`].
+    /// The key defaults to [`KeyEntry::example`].
     Default,
-    /// In words.
+    /// The default depends on the machine or on other keys, as this text describes.
     Depends(String),
     Nothing,
     Required,
 }
 
 impl Reference {
-    /// Such as `drain.notice`.
+    /// Returns all dotted key names, such as `drain.notice`.
     pub fn keys(&self) -> impl Iterator<Item = String> {
         self.0.iter().flat_map(|section| section.keys.iter().map(|key| format!("{}.{}", section.path, key.name)))
     }

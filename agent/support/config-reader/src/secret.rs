@@ -1,6 +1,6 @@
-//! A text that no log shows.
+//! A string wrapper that keeps secrets out of logs.
 
-/// `Debug` shows nothing of it.
+/// A secret string. Its `Debug` output omits the value.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -9,7 +9,7 @@ impl Secret {
         Self(text.into())
     }
 
-    /// The text itself, for the one place that needs it.
+    /// Returns the secret value. Call this only where the value is actually used.
     pub fn expose(&self) -> &str {
         &self.0
     }

@@ -1,5 +1,5 @@
-//! One table of the file, read key by key. Errors are noted and reading goes on, with fallbacks: what was read of a text
-//! with errors is not to be used.
+//! Reads one TOML table key by key. An error is recorded and reading continues with a fallback value, so that all
+//! errors are found in one pass. Callers must discard the result if any error was recorded.
 
 mod key;
 mod secrets;
@@ -18,17 +18,17 @@ use super::errors::{ConfigError, ConfigErrors};
 use super::reference::{Reference, SectionEntry};
 use super::values::Values;
 
-/// What all sections of one file share.
+/// The state that all sections of one file share.
 #[derive(Debug, Default)]
 pub struct Reader<'a> {
     text: &'a str,
-    /// The fleet's settings, as `config/overlay.rs` gives them.
+    /// The fleet settings, padded by the agent's `config/overlay.rs` so that their offsets follow those of `text`.
     fleets: &'a str,
     folder: PathBuf,
-    /// Whether files with secrets are read that lie elsewhere.
+    /// If true, secret files must be inside `dir`.
     is_confined: bool,
     errors: RefCell<Vec<ConfigError>>,
-    /// Only for [`reference()`].
+    /// Collects key descriptions. Only [`reference()`] sets this.
     reference: Option<RefCell<Reference>>,
     values: RefCell<Values>,
 }
@@ -38,12 +38,13 @@ impl<'a> Reader<'a> {
         Self { text, folder, ..Self::default() }
     }
 
-    /// Reads secrets from the files of the folder only: for a text that others than the operator of this machine write.
+    /// Restricts secret files to the reader's directory. Use this for text that does not come from this machine's
+    /// operator.
     pub fn confined(self) -> Self {
         Self { is_confined: true, ..self }
     }
 
-    /// Errors in this text have its own lines.
+    /// Adds the fleet settings text, so that errors in it get the right line numbers.
     #[must_use]
     pub fn over(self, fleets: &'a str) -> Self {
         Self { fleets, ..self }
@@ -58,38 +59,39 @@ impl<'a> Reader<'a> {
     }
 
     pub fn syntax(&self, error: &toml::de::Error) {
-        let problem = format!("{}; this is no valid TOML", error.message().trim());
+        let problem = format!("{}; this is not valid TOML", error.message().trim());
         self.note(error.span(), String::new(), problem, false);
     }
 
-    /// How many errors were noted so far.
+    /// Returns the number of errors recorded so far.
     pub fn noted(&self) -> usize {
         self.errors.borrow().len()
     }
 
-    /// Takes out the errors that were noted after so many.
+    /// Removes and returns all errors after the first `count`.
     pub fn take_after(&self, noted: usize) -> Vec<ConfigError> {
         self.errors.borrow_mut().split_off(noted)
     }
 
-    /// All that was noted, once every section is dropped.
+    /// Returns all recorded errors. Call this after every section has been dropped, because dropping reports unknown
+    /// keys.
     pub fn finish(&self) -> Vec<ConfigError> {
         self.errors.take()
     }
 
-    /// What stood under every key that was asked for.
+    /// Returns the value of every key that was read.
     pub fn values(&self) -> Values {
         self.values.take()
     }
 
-    /// What is wrong at a place of the fleet's settings.
+    /// Records an error at a byte range of the fleet settings.
     pub fn refuse(&self, at: Range<usize>, key: String, problem: &str) {
         self.note(Some(at), key, problem.to_owned(), false);
     }
 
     fn note(&self, at: Option<Range<usize>>, key: String, problem: String, missing: bool) {
         let in_fleets = at.as_ref().is_some_and(|at| at.start > self.text.len());
-        // The space before the fleet's text ends with a line of its own.
+        // The padding before the fleet settings ends with a newline, which accounts for line 1.
         let (text, first) = if in_fleets { (self.fleets, 0) } else { (self.text, 1) };
         let line =
             at.map(|at| first + text.as_bytes()[..at.start.min(text.len())].iter().filter(|b| **b == b'\n').count());
@@ -97,10 +99,11 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// One text that is read by `read`, from its root on. Files that it names are sought in the folder of `file_name`.
+/// Parses `text` and passes its root section to `read`. Relative paths are resolved against the directory of
+/// `file_name`.
 ///
 /// # Errors
-/// Every error of the text.
+/// Fails with every error in the text.
 pub fn read<T>(text: &str, file_name: &str, read: impl FnOnce(Section<'_>) -> T) -> Result<T, ConfigErrors> {
     let folder = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
     let (document, syntax) = DeTable::parse_recoverable(text);
@@ -111,14 +114,15 @@ pub fn read<T>(text: &str, file_name: &str, read: impl FnOnce(Section<'_>) -> T)
     if errors.is_empty() { Ok(value) } else { Err(ConfigErrors::new(file_name, errors)) }
 }
 
-/// Every key that `read` asks for, with what it says of it.
+/// Runs `read` on an empty file and collects the description of every key that it reads.
 pub fn reference(read: impl FnOnce(&Section<'_>)) -> Reference {
     let reader = Reader { reference: Some(RefCell::default()), ..Reader::default() };
     read(&reader.root(&DeTable::new()));
     reader.reference.map(RefCell::into_inner).unwrap_or_default()
 }
 
-/// A table, or one that is absent and so has all defaults. Keys that nobody asked for are errors when it is dropped.
+/// A TOML table. If the table is absent, every key has its default. Dropping a section reports each key that was not
+/// read as unknown.
 #[derive(Debug)]
 pub struct Section<'a> {
     reader: &'a Reader<'a>,
@@ -126,7 +130,7 @@ pub struct Section<'a> {
     path: String,
     at: Option<Range<usize>>,
     known: RefCell<Vec<&'static str>>,
-    /// Keys of which an error was noted.
+    /// The keys that have an error.
     refused: RefCell<Vec<String>>,
 }
 
@@ -135,12 +139,12 @@ impl<'a> Section<'a> {
         Self { reader, table, path, at, known: RefCell::default(), refused: RefCell::default() }
     }
 
-    /// What the section is for, as the reference says it above its keys.
+    /// Sets the section's description in the reference.
     pub fn about(&self, text: &'static str) {
         self.entry(|entry| entry.about = text);
     }
 
-    /// A key, with what it means as the reference says it.
+    /// Starts reading a key. `meaning` is its description in the reference.
     pub fn key<'s>(&'s self, name: &'static str, meaning: &'s str) -> Key<'s, 'a> {
         Key::new(self, name, meaning)
     }
@@ -156,12 +160,12 @@ impl<'a> Section<'a> {
         let Some(value) = self.written(key) else { return self.below(key, None) };
         let section = self.below(key, Some(value));
         if !section.is_there() {
-            self.refuse(key, format!("is {}; write a table [{}]", kind(value.get_ref()), section.path));
+            self.refuse(key, format!("is {}; expected a table [{}]", kind(value.get_ref()), section.path));
         }
         section
     }
 
-    /// Tables written as `[[key]]`.
+    /// Reads an array of tables, written as `[[key]]`.
     pub fn tables(&self, key: &'static str) -> Vec<Section<'a>> {
         self.known.borrow_mut().push(key);
         if self.reader.reference.is_some() {
@@ -171,16 +175,16 @@ impl<'a> Section<'a> {
         }
         let Some(value) = self.written(key) else { return Vec::new() };
         let DeValue::Array(items) = value.get_ref() else {
-            self.refuse(key, format!("is {}; write tables [[{key}]]", kind(value.get_ref())));
+            self.refuse(key, format!("is {}; expected tables written as [[{key}]]", kind(value.get_ref())));
             return Vec::new();
         };
         for item in items.iter().filter(|item| !item.get_ref().is_table()) {
-            self.wrong(key, Some(item.span()), format!("holds {}; write tables [[{key}]]", kind(item.get_ref())));
+            self.wrong(key, Some(item.span()), format!("contains {}; expected tables written as [[{key}]]", kind(item.get_ref())));
         }
         items.iter().map(|item| self.below(key, Some(item))).filter(Section::is_there).collect()
     }
 
-    /// What stands under this key as a section, which is absent where that is no table.
+    /// Wraps `value` as a subsection. The subsection is absent if the value is not a table.
     fn below(&self, key: &str, value: Option<&'a Spanned<DeValue<'a>>>) -> Section<'a> {
         let (table, at) = (value.and_then(|value| value.get_ref().as_table()), value.map(Spanned::span));
         Section::new(self.reader, table, self.path_of(key), at)
@@ -190,38 +194,39 @@ impl<'a> Section<'a> {
         self.table?.get(key)
     }
 
-    /// Whether the table itself stands in the file.
+    /// Returns true if the file contains this table.
     pub const fn is_there(&self) -> bool {
         self.table.is_some()
     }
 
-    /// Whether the key stands in the file.
+    /// Returns true if the file sets this key.
     pub fn has(&self, key: &str) -> bool {
         self.table.is_some_and(|table| table.contains_key(key))
     }
 
-    /// No error was noted of these keys, so that none of them gave a fallback: asked before their values are judged together.
+    /// Returns true if none of these keys has an error. Check this before validating keys against each other, so that a
+    /// fallback value does not cause a second error.
     pub fn are_good(&self, keys: &[&str]) -> bool {
         !self.refused.borrow().iter().any(|key| keys.contains(&key.as_str()))
     }
 
-    /// The same of all keys that were read so far.
+    /// Returns true if no key that was read so far has an error.
     pub fn is_good(&self) -> bool {
         self.refused.borrow().is_empty()
     }
 
-    /// What stands under this key means this now, by which it is compared.
+    /// Records the effective value of a key, which a reload compares to detect changes.
     pub fn note(&self, key: &str, means: &str) {
         self.reader.values.borrow_mut().note(self.path_of(key), means);
     }
 
-    /// An error of this key that more than one value make together.
+    /// Records an error for a key, typically a conflict with another key.
     pub fn refuse(&self, key: &str, problem: impl Into<String>) {
         let span = self.written(key).map(Spanned::span);
         self.wrong(key, span.or_else(|| self.at.clone()), problem.into());
     }
 
-    /// A required key that may stand under either of two names, and stands under none.
+    /// Records that a required key is missing.
     pub fn absent_key(&self, key: &str, problem: &str) {
         self.refused.borrow_mut().push(key.to_owned());
         self.reader.note(self.at.clone(), self.path_of(key), problem.to_owned(), true);
@@ -236,17 +241,17 @@ impl<'a> Section<'a> {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
-    /// Where files are sought that this one names.
+    /// Returns the directory against which relative paths are resolved.
     pub fn folder(&self) -> &std::path::Path {
         &self.reader.folder
     }
 
-    /// Keys that somebody else reads.
+    /// Marks keys as known although this caller does not read them.
     pub fn leave(&self, keys: &[&'static str]) {
         self.known.borrow_mut().extend(keys);
     }
 
-    /// Drops it without a word on its keys.
+    /// Drops the section without reporting unknown keys.
     pub fn ignore(mut self) {
         self.table = None;
     }
@@ -259,35 +264,35 @@ impl Drop for Section<'_> {
             let name: &str = key.get_ref();
             if !known.contains(&name) {
                 let near = known.iter().map(|known| (distance(name, known), known)).min();
-                // A word of three letters is two letters away from too many others.
+                // Require a closer match for short names, where two edits would match too many keys.
                 let near = near.filter(|(far, known)| *far <= 2 && far * 2 < name.len().max(known.len()));
                 let hint = near.map_or_else(
-                    || "take it away; docs/ref/config.md has every key".to_owned(),
+                    || "remove it, or see docs/ref/config.md for all keys".to_owned(),
                     |(_, known)| format!("did you mean {known:?}?"),
                 );
-                self.wrong(name, Some(key.span()), format!("is no known key; {hint}"));
+                self.wrong(name, Some(key.span()), format!("unknown key; {hint}"));
             }
         }
     }
 }
 
-/// For `FromStr` types whose errors say what to write.
+/// A parser for any `FromStr` type whose error message explains the expected format.
 pub fn parsed<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|error: T::Err| error.to_string())
 }
 
 fn kind(value: &DeValue<'_>) -> &'static str {
     match value {
-        DeValue::String(_) => "a text",
+        DeValue::String(_) => "a string",
         DeValue::Integer(_) | DeValue::Float(_) => "a number",
-        DeValue::Boolean(_) => "true or false",
+        DeValue::Boolean(_) => "a boolean",
         DeValue::Datetime(_) => "a date",
         DeValue::Array(_) => "a list",
         DeValue::Table(_) => "a table",
     }
 }
 
-/// As a default is written, so that a key that stands there with it is like one that does not.
+/// Formats a value the way defaults are formatted, so that an explicit default compares equal to an unset key.
 pub fn plain(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => text.to_string(),
@@ -313,7 +318,7 @@ fn describe(value: &DeValue<'_>) -> String {
     }
 }
 
-/// Edit distance (Levenshtein), for "did you mean".
+/// Returns the Levenshtein edit distance, for "did you mean" suggestions.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().take(64).collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();

@@ -1,21 +1,22 @@
-//! What stands in a file, as far as another one is compared with it.
+//! Records the values in a configuration, so that a reload can find which keys changed.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-/// What stands under each key, as a hash: much of it is secret.
+/// A hash of each key's value. Only hashes are kept, because many values are secret.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Values(BTreeMap<String, u64>);
 
 impl Values {
-    /// Tables of one name have a key as often as there are tables; a secret's file counts with what is in it.
+    /// Adds `text` to the key's hash. A key is recorded several times for an array of tables, and for the contents of a
+    /// secret file.
     pub fn note(&mut self, key: String, text: &str) {
         let mut hasher = DefaultHasher::new();
         (self.0.get(&key), text).hash(&mut hasher);
         self.0.insert(key, hasher.finish());
     }
 
-    /// Keys under which something else stands, or that only one of the two has.
+    /// Returns the keys that were added, removed or changed in `new`.
     pub fn other_than<'a>(&'a self, new: &'a Self) -> impl Iterator<Item = &'a str> {
         let gone = self.0.keys().filter(move |key| !new.0.contains_key(*key));
         let other = new.0.iter().filter(move |(key, value)| self.0.get(*key) != Some(*value)).map(|(key, _)| key);

@@ -1,15 +1,18 @@
-//! Connections to Redis as it is sold: through TLS (`rediss://`), behind Sentinel, and in cluster mode.
+//! Connects to Redis in its common deployments: standalone, over TLS (`rediss://`), behind Sentinel, and in cluster
+//! mode.
 //!
-//! **Sentinel.** `redis+sentinel://[USER:PASSWORD@]HOST:PORT,HOST:PORT/NAME[/DB]`, or `rediss+sentinel://`, names who watches the servers
-//! called NAME, and not them. All are asked at each connection where the primary is (Redis, "Sentinel clients"): after a fail-over commands
-//! fail, and who connects anew is led on.
+//! **Sentinel.** The URL `redis+sentinel://[USER:PASSWORD@]HOST:PORT,HOST:PORT/NAME[/DB]`, or `rediss+sentinel://`,
+//! lists the Sentinels that monitor the service NAME. Each new connection asks all of them for the current primary (see
+//! "Sentinel clients" in the Redis documentation). After a failover, commands fail and the next connection reaches the
+//! new primary.
 //!
-//! **Cluster mode.** All keys of a fleet have its name in braces and so lie in one slot (Redis cluster specification, "Hash
-//! tags"): one server of the cluster has them all. Any other answers `MOVED`, and says which. So a connection is made to
-//! whichever server the URL names, and from there to the one that has the fleet. When the slot moves later, commands fail, and
-//! who connects anew is led to its new place. Channels are the whole cluster's.
+//! **Cluster mode.** Every key of a fleet contains the fleet's name in braces, so all keys are in one slot on one
+//! server (see "Hash tags" in the Redis cluster specification). A connection starts at the server in the URL and
+//! follows `MOVED` redirects to that server. If the slot moves later, commands fail and the next connection finds it
+//! again. Pub/sub channels span the whole cluster.
 //!
-//! Architecture invariant: no pool and no retries. Each task of the agent owns its connection and knows what to do without.
+//! Architecture invariant: there is no connection pool and no retry here. Each task owns its connection and decides
+//! what to do when it fails.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,73 +25,77 @@ use redis::{
 };
 use tokio::task::JoinSet;
 
-/// A cluster whose servers send one on for longer does not know itself where the slot is.
+/// The maximum number of `MOVED` redirects to follow. More than this means that the cluster disagrees about who owns
+/// the slot.
 const HOPS: usize = 4;
 
 const SENTINEL_PORT: u16 = 26379;
 
-/// One Redis server, those behind Sentinels, or a cluster. `Debug` shows no password.
+/// A handle for connecting to one Redis deployment. Its `Debug` output omits the password.
 #[derive(Debug, Clone)]
 pub struct Redis {
-    /// Behind Sentinel its address is nobody's.
+    /// The connection settings. With Sentinel, the address is only a placeholder.
     client: Client,
     sentinels: Option<Sentinels>,
-    /// Read again for each connection: a server's certificate changes while programs run.
+    /// The certificate authority file. It is read again for each connection, because certificates are rotated while
+    /// programs run.
     authority: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone)]
 struct Sentinels {
-    /// `HOST:PORT` of each.
+    /// The `HOST:PORT` of each Sentinel.
     addresses: Vec<String>,
-    /// What they call the servers that they watch.
+    /// The name of the monitored service.
     name: String,
 }
 
-/// Nothing was contacted.
+/// An error in the URL or TLS settings. No server was contacted.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(
-        "is no Redis address; write redis://[USER:PASSWORD@]HOST:PORT, rediss:// for TLS, or \
+        "is not a Redis URL; use redis://[USER:PASSWORD@]HOST:PORT, rediss:// for TLS, or \
          redis+sentinel://HOST:PORT,HOST:PORT/NAME"
     )]
     Url(#[source] RedisError),
-    #[error("the authorities in {file} cannot be read; write a PEM file")]
+    #[error("cannot read the certificate authorities in {file}; it must be a readable PEM file")]
     Authorities { file: String, source: std::io::Error },
-    #[error("{file} has no certificate of an authority that can be used; write a PEM file")]
+    #[error("{file} contains no usable certificate authority; it must be a PEM file")]
     NoAuthority { file: String, source: RedisError },
-    #[error("an authority is for TLS; write rediss:// in the address, or take the authority away")]
+    #[error("a certificate authority requires TLS; use a rediss:// URL, or remove the authority setting")]
     NoTls,
 }
 
-/// There is no connection, or a command over it failed: whether Redis has carried that out is then unknown.
+/// Connecting failed, or a command failed. In the second case it is unknown whether Redis executed the command.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    #[error("Redis did not answer within {0:?}")]
+    #[error("Redis did not respond within {0:?}")]
     TimedOut(Duration),
     #[error("Redis: {0}")]
     Redis(#[from] RedisError),
-    /// Such as a cluster in a container, which names addresses that only the container knows.
-    #[error("Redis is in cluster mode, and the server that has the fleet's keys, {address}, cannot be reached: {why}")]
+    /// This happens, for example, when a cluster in a container advertises addresses that are only valid inside the
+    /// container.
+    #[error("cannot reach {address}, the Redis cluster node that has the fleet's keys: {why}")]
     Cluster { address: String, why: String },
-    #[error("Redis is in cluster mode, and its servers send one on to each other for the fleet's keys")]
+    #[error("the Redis cluster keeps redirecting requests for the fleet's keys")]
     Astray,
-    #[error("no Sentinel says where Redis is: {0}")]
+    #[error("cannot get the Redis primary from any Sentinel: {0}")]
     Sentinels(Box<Self>),
 }
 
 impl Redis {
-    /// `authority` is a PEM file of the authorities that may vouch for a server behind `rediss://`; a self-signed certificate
-    /// is its own if it is marked `CA:FALSE`. Without one, those that this machine trusts.
+    /// Parses the URL without connecting. `authority` is a PEM file with the certificate authorities to trust for
+    /// `rediss://`, and defaults to the system's. A self-signed server certificate can be used if it is marked
+    /// `CA:FALSE`.
     ///
     /// # Errors
-    /// [`OpenError`].
+    /// Returns an [`OpenError`] if the URL or the file is invalid.
     pub fn open(url: &str, authority: Option<&Path>) -> Result<Self, OpenError> {
         let (url, sentinels) = Sentinels::of(url).map_err(OpenError::Url)?;
         let info = url.into_connection_info().map_err(OpenError::Url)?;
         if matches!(info.addr(), ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } if host.is_empty())
         {
-            return Err(OpenError::Url(wrong("it names no host")));
+            return Err(OpenError::Url(wrong("the URL has no host")));
         }
         let Some(file) = authority else {
             let client = Client::open(info).map_err(OpenError::Url)?;
@@ -103,7 +110,7 @@ impl Redis {
         Ok(Self { client, sentinels, authority: Some(file.to_owned()) })
     }
 
-    /// Of the server that the URL names, or that is the primary now.
+    /// Returns a client for the server in the URL, or for the current primary if Sentinel is used.
     async fn primary(&self, limit: Duration) -> Result<Client, ConnectError> {
         let named = self.client(limit).await;
         let Some(Sentinels { addresses, name }) = &self.sentinels else { return Ok(named) };
@@ -122,7 +129,8 @@ impl Redis {
         Err(ConnectError::Sentinels(Box::new(why)))
     }
 
-    /// By the authorities that are in their file now; by the first ones while it cannot be read.
+    /// Returns a client that trusts the current contents of the authority file, or its initial contents if the file is
+    /// unreadable.
     async fn client(&self, limit: Duration) -> Client {
         let Some(file) = &self.authority else { return self.client.clone() };
         let read = tokio::time::timeout(limit, tokio::fs::read(file)).await.ok().and_then(Result::ok);
@@ -130,11 +138,11 @@ impl Redis {
         client.unwrap_or_else(|| self.client.clone())
     }
 
-    /// A connection to the server that has `key`, any of the fleet's. Each step may take `limit`; commands over it have no
-    /// limit of their own.
+    /// Connects to the server that has `key`, which can be any key of the fleet. `timeout` applies to each step of
+    /// connecting, but not to later commands.
     ///
     /// # Errors
-    /// [`ConnectError`].
+    /// Returns a [`ConnectError`] if that server cannot be reached.
     pub async fn connect(&self, key: &str, limit: Duration) -> Result<MultiplexedConnection, ConnectError> {
         let named = self.primary(limit).await?;
         let mut connection = within(limit, connect(&named)).await?;
@@ -145,7 +153,7 @@ impl Redis {
                 Err(ConnectError::Redis(error)) => error.redirect_node().map(|(address, _)| address.to_owned()),
                 Err(error) => return Err(error),
             };
-            // Whatever else is wrong, the first command says better.
+            // Leave other errors to the caller's first command, which reports them with more context.
             let Some(address) = address else { return Ok(connection) };
             let unreachable =
                 |error: ConnectError| ConnectError::Cluster { address: address.clone(), why: error.to_string() };
@@ -155,10 +163,10 @@ impl Redis {
         Err(ConnectError::Astray)
     }
 
-    /// A connection on which the fleet's channels can be heard.
+    /// Opens a pub/sub connection.
     ///
     /// # Errors
-    /// [`ConnectError`].
+    /// Returns a [`ConnectError`] if Redis cannot be reached.
     pub async fn listen(&self, limit: Duration) -> Result<PubSub, ConnectError> {
         let client = self.primary(limit).await?;
         within(limit, client.get_async_pubsub()).await
@@ -166,14 +174,14 @@ impl Redis {
 }
 
 impl Sentinels {
-    /// The URL without them, which may name one server of all.
+    /// Splits a Sentinel URL into a plain Redis URL and the list of Sentinels. Other URLs are returned unchanged.
     fn of(url: &str) -> RedisResult<(String, Option<Self>)> {
         let Some((scheme, rest)) = url.split_once("+sentinel://") else { return Ok((url.to_owned(), None)) };
         let (login, rest) = rest.rsplit_once('@').map_or(("", rest), |(login, _)| rest.split_at(login.len() + 1));
         let (hosts, path) = rest.split_once('/').unwrap_or((rest, ""));
         let (name, database) = path.split_once('/').unwrap_or((path, ""));
         if name.is_empty() {
-            return Err(wrong("it does not say how the Sentinels call the servers that they watch"));
+            return Err(wrong("the Sentinel URL has no service name"));
         }
         let with_port = |host: &str| {
             let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
@@ -188,7 +196,7 @@ impl Sentinels {
     }
 }
 
-/// `HOST:PORT`, as this Sentinel has it.
+/// Asks one Sentinel for the primary's `HOST:PORT`.
 async fn primary_by(sentinel: Client, name: String) -> RedisResult<String> {
     let info = sentinel.get_connection_info();
     let servers = info.redis_settings();
@@ -199,14 +207,14 @@ async fn primary_by(sentinel: Client, name: String) -> RedisResult<String> {
         command.query_async::<Option<(String, u16)>>(&mut connection).await
     };
     let found = match ask(RedisConnectionInfo::default()).await {
-        // Those that want a login mostly have that of their servers.
+        // A Sentinel that requires authentication usually has the same credentials as its servers.
         Err(error) if error.code() == Some("NOAUTH") => {
             let login = RedisConnectionInfo::default().set_password(servers.password().unwrap_or_default());
             ask(servers.username().map_or(login.clone(), |user| login.set_username(user))).await?
         }
         answer => answer?,
     };
-    let none = || (ErrorKind::MasterNameNotFoundBySentinel, "it watches no servers of this name", name.clone()).into();
+    let none = || (ErrorKind::MasterNameNotFoundBySentinel, "the Sentinel does not monitor this service", name.clone()).into();
     found.map(|(host, port)| format!("{host}:{port}")).ok_or_else(none)
 }
 
@@ -218,7 +226,7 @@ fn trusting(info: ConnectionInfo, authorities: Vec<u8>) -> RedisResult<Client> {
     Client::build_with_tls(info, TlsCertificates { client_tls: None, root_cert: Some(authorities) })
 }
 
-/// The same Redis, with the same credentials, at `HOST:PORT`. Without a host it is that of the URL.
+/// Returns a client with the same settings for another `HOST:PORT`. An empty host keeps the host of the URL.
 fn at(client: &Client, address: &str) -> Result<Client, ConnectError> {
     let info = client.get_connection_info();
     let (named, port) = address.rsplit_once(':').unwrap_or((address, ""));
@@ -238,15 +246,15 @@ fn at(client: &Client, address: &str) -> Result<Client, ConnectError> {
 }
 
 async fn connect(client: &Client) -> RedisResult<MultiplexedConnection> {
-    // Limits are put around each command, since a blocking read needs a longer one.
+    // Callers apply a timeout to each command, because a blocking read needs a longer one.
     let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
     client.get_multiplexed_async_connection_with_config(&config).await
 }
 
-/// The answer to a command, if that comes in time.
+/// Runs a command with a timeout.
 ///
 /// # Errors
-/// [`ConnectError::TimedOut`], [`ConnectError::Redis`].
+/// Returns [`ConnectError::TimedOut`] or [`ConnectError::Redis`].
 pub async fn within<T>(limit: Duration, command: impl Future<Output = RedisResult<T>>) -> Result<T, ConnectError> {
     match tokio::time::timeout(limit, command).await {
         Ok(result) => Ok(result?),

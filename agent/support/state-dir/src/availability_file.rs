@@ -1,4 +1,4 @@
-//! `STATE_DIR/availability.json.zst`: what [`Availabilities`] keeps over a restart.
+//! Persists the [`Availabilities`] record across restarts, in `STATE_DIR/availability.json.zst`.
 //!
 //! [`Availabilities`]: mtxfleet_node::health::availability::Availabilities
 
@@ -9,7 +9,7 @@ use mtxfleet_node::health::availability::Record;
 
 use super::state_dir::{self, StateDir};
 
-/// Where other agents have it from.
+/// The API path from which other agents fetch this record.
 pub const ADDRESS: &str = "/v1/availability/record";
 
 const LEVEL: i32 = 1;
@@ -25,8 +25,8 @@ impl AvailabilityFile {
         Self { path: dir.path.join("availability.json.zst"), writing: None }
     }
 
-    /// What was kept. A file that cannot be read is put aside, said so, and begun anew: it is a report, and nothing
-    /// that an agent must not start without.
+    /// Loads the record. An unreadable file is logged and renamed, and the record starts empty, because the agent must
+    /// be able to start without it.
     pub fn load(&self) -> Option<Record> {
         let read = || -> io::Result<Record> { Ok(state_dir::state(&state_dir::content(&self.path)?)?) };
         match read() {
@@ -35,16 +35,17 @@ impl AvailabilityFile {
             Err(error) => {
                 let aside = self.path.with_extension("damaged");
                 tracing::error!(%error, file = %self.path.display(), aside = %aside.display(),
-                    "the record of availability cannot be read; it is put aside, and begun anew");
+                    "cannot read the availability record; moving it aside and starting a new one");
                 if let Err(error) = std::fs::rename(&self.path, &aside) {
-                    tracing::warn!(%error, "not put aside; the next record is written over it");
+                    tracing::warn!(%error, "cannot move the damaged availability record; it will be overwritten");
                 }
                 None
             }
         }
     }
 
-    /// Writes in the background; while a write is under way (a disk that hangs), nothing more is.
+    /// Writes the record in the background. Does nothing while an earlier write is still in progress, for example on a
+    /// hung disk.
     pub fn save(&mut self, record: Record) {
         if self.writing.as_ref().is_some_and(|writing| !writing.is_finished()) {
             return;
@@ -52,12 +53,12 @@ impl AvailabilityFile {
         let path = self.path.clone();
         self.writing = Some(tokio::task::spawn_blocking(move || {
             if let Err(error) = write(&path, &record) {
-                tracing::warn!(%error, "the record of availability is not on disk; free space in node.state_dir");
+                tracing::warn!(%error, "cannot save the availability record; check the free space in node.state_dir");
             }
         }));
     }
 
-    /// On disk when it returns, or given up after `within`.
+    /// Writes the record and waits until it is on disk or `timeout` elapses.
     pub async fn flush(&mut self, record: Record, within: std::time::Duration) {
         let write = async {
             if let Some(writing) = self.writing.take() {

@@ -1,11 +1,13 @@
-//! `node.state_dir`: whose state it holds.
+//! Opens `node.state_dir` and makes sure that its contents belong to this node.
 //!
-//! A machine that is launched from an image of another one finds that one's state, and would take itself for drained if
-//! the other was. So the folder says whose it is ([`OWNER`]), and what another node or another machine wrote is put aside
-//! before anything is read. The files themselves are as the first releases read them: whoever goes back to one finds its state.
+//! A machine that is launched from another machine's image inherits that machine's state, and could wrongly consider
+//! itself drained. The directory therefore records its owner in [`OWNER`], and files from another node or instance are
+//! moved aside before anything is read. The state files keep their original format, so that a downgraded agent can
+//! still read them.
 //!
-//! Some releases signed each file instead ([`Signed`]), and those before that named nobody. Where all are such, the node that a
-//! drain in them is of tells, and then whom the record of availability knows: a node that was in service is in its own.
+//! Some releases stored the owner in each file instead ([`Signed`]), and earlier ones did not store it at all. In that
+//! last case the owner is inferred from the node named in the drain state, or else from the availability record, which
+//! always includes the node that wrote it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use super::state_file::{StateError, write};
 
-/// All that an agent keeps there of its own node. `settings.json` is the fleet's, says so itself, and stays.
+/// The files that belong to one node. `settings.json` is not listed, because it belongs to the fleet and has its own
+/// ownership tag.
 const FILES: [&str; 7] = [
     "drain.json",
     "terms.json",
@@ -28,16 +31,16 @@ const FILES: [&str; 7] = [
     "availability.json.zst",
 ];
 
-/// Holds a [`Writer`].
+/// The file that records the directory's [`Writer`].
 const OWNER: &str = "owner.json";
 
-/// Where the files of others are put: whoever named a node wrongly for a moment finds them there.
+/// The subdirectory that receives another node's files. They are kept in case the node was only misnamed temporarily.
 const ASIDE: &str = "of-another-node";
 
-/// Far more than the record of availability takes with 4,000 things in it.
+/// The limit for a decompressed file. It is far more than an availability record with 4,000 entries needs.
 const MAX_BYTES: usize = 64 << 20;
 
-/// A node, and the machine that it runs on where a cloud names it.
+/// The identity of the node that wrote some state, including its cloud instance if it has one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writer {
     pub node: NodeId,
@@ -45,21 +48,22 @@ pub struct Writer {
     pub instance: Option<InstanceId>,
 }
 
-/// A file's content, as some releases wrote it. Otherwise it is the state alone.
+/// A state file that embeds its writer, as some releases wrote it. Other files contain only the state.
 #[derive(Debug, Deserialize)]
 struct Signed<T> {
     written_by: Writer,
     state: T,
 }
 
-/// The folder, with nothing in it but what this node wrote.
+/// A state directory that contains only this node's state.
 #[derive(Debug, Clone)]
 pub struct StateDir {
     pub(super) path: PathBuf,
 }
 
 impl Writer {
-    /// One that does not know its instance may have been told since: that is no other machine.
+    /// Returns true if both are the same node on the same machine. An unknown instance matches any instance, because it
+    /// may have been configured later.
     fn is(&self, other: &Self) -> bool {
         self.node == other.node
             && (self.instance.is_none() || other.instance.is_none() || self.instance == other.instance)
@@ -76,10 +80,10 @@ impl std::fmt::Display for Writer {
 }
 
 impl StateDir {
-    /// Makes the folder, and puts aside what others wrote.
+    /// Creates the directory if necessary, and moves aside any state that another node wrote.
     ///
     /// # Errors
-    /// [`StateError::Directory`] when it is not there and cannot be made, or what others wrote cannot be moved.
+    /// Returns [`StateError::Directory`] if the directory cannot be created or the files cannot be moved.
     pub fn open(path: &Path, writer: Writer) -> Result<Self, StateError> {
         let failed = |source| StateError::Directory { dir: path.to_owned(), source };
         std::fs::create_dir_all(path).map_err(failed)?;
@@ -99,21 +103,21 @@ impl StateDir {
                 std::fs::rename(path.join(name), aside.join(name)).map_err(failed)?;
             }
             tracing::warn!(
-                aside = %aside.display(), "node.state_dir holds the state of {other}, and this is {writer}: it is not taken up"
+                aside = %aside.display(), "node.state_dir contains the state of {other}, but this is {writer}; moved that state aside"
             );
         }
-        // One that does not know its instance takes none away.
+        // Record the owner, but do not replace a known instance with an unknown one.
         if owner.is_none_or(|owner| owner != writer && (!owner.is(&writer) || writer.instance.is_some())) {
             let written = serde_json::to_vec(&writer).map_err(io::Error::other);
             if let Err(error) = written.and_then(|content| write(&path.join(OWNER), &content)) {
-                tracing::warn!(%error, "node.state_dir does not say whose it is; free space there");
+                tracing::warn!(%error, "cannot record the owner of node.state_dir; check its free space");
             }
         }
         Ok(Self { path: path.to_owned() })
     }
 }
 
-/// The state in a file's content, signed or not.
+/// Parses a state file, with or without an embedded writer.
 pub fn state<T: DeserializeOwned>(content: &[u8]) -> serde_json::Result<T> {
     match signature(content) {
         Some(_) => serde_json::from_slice::<Signed<T>>(content).map(|signed| signed.state),
@@ -121,12 +125,12 @@ pub fn state<T: DeserializeOwned>(content: &[u8]) -> serde_json::Result<T> {
     }
 }
 
-/// `None` for what is not signed, or damaged.
+/// Returns the embedded writer, or `None` if the file has none or is damaged.
 fn signature(content: &[u8]) -> Option<Writer> {
     serde_json::from_slice::<Signed<serde::de::IgnoredAny>>(content).ok().map(|signed| signed.written_by)
 }
 
-/// What a file holds, uncompressed.
+/// Reads a file and decompresses it if necessary.
 pub fn content(path: &Path) -> io::Result<Vec<u8>> {
     let bytes = std::fs::read(path)?;
     match path.extension().is_some_and(|extension| extension == "zst") {
@@ -139,7 +143,7 @@ fn written_by(path: &Path) -> Option<Writer> {
     signature(&content(path).ok()?)
 }
 
-/// Whose a folder is in which no file is signed, unless it is `node`'s own.
+/// Infers the owner of a directory that records none. Returns `None` unless it appears to belong to another node.
 fn unsigned_is_of_another(path: &Path, node: &NodeId) -> Option<String> {
     let read = |name: &str| content(&path.join(name)).ok();
     let drain: Option<serde_json::Value> = read("drain.json").and_then(|bytes| serde_json::from_slice(&bytes).ok());

@@ -1,3 +1,5 @@
+//! Tests state directory ownership against fixtures that released versions of the agent wrote.
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -10,27 +12,29 @@ use super::*;
 use crate::availability_file::AvailabilityFile;
 use crate::state_file::{StateFile, next_generation};
 
-/// What an agent wrote whose files named nobody: `dist-1` drained, `dist-2` in service and protected.
+/// State from a release that did not record the owner. `dist-1` is drained, and `dist-2` is in service and protected.
 fn released(node: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state").join(node)
 }
 
-/// What `dist-1` wrote, drained, since files say whose they are.
+/// State of the drained node `dist-1`, from a release that embedded the writer in each file.
 fn signed() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state-version-2/dist-1")
 }
 
-/// The same while all machines of its role were being replaced.
+/// Like [`signed`], but written while all instances of the role were being replaced.
 fn renewed() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state-version-3/dist-1")
 }
 
-/// What `ingest-1` wrote ten seconds after its only camera had gone, since it is kept when a camera was there.
+/// State of `ingest-1` ten seconds after its only camera disappeared, from a release that records when each camera was
+/// last seen.
 fn missing() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state-version-4/ingest-1")
 }
 
-/// What `i-1` wrote, drained, since the folder says whose it is and the files are as the first releases read them.
+/// State of the drained node `i-1`, from a release that records the owner in `owner.json` and uses the original file
+/// format.
 fn owned() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state-version-5/i-1")
 }
@@ -47,7 +51,7 @@ fn image_of(folder: &Path) -> tempfile::TempDir {
     image
 }
 
-/// All that is read from a folder.
+/// Everything that can be loaded from a state directory.
 #[derive(Debug, PartialEq)]
 struct Held {
     drain: Option<Saved>,
@@ -132,9 +136,9 @@ async fn the_hours_of_a_camera_are_kept_and_written_again_as_they_were() {
 async fn nothing_is_taken_up_in_an_image_of_another_node() {
     for node in ["dist-1", "dist-2"] {
         let image = image_of(&released(node));
-        assert_eq!(held(image.path(), writer("dist-9", None)), NOTHING, "files that name nobody, of {node}");
+        assert_eq!(held(image.path(), writer("dist-9", None)), NOTHING, "state of {node} without a recorded owner");
         assert!(image.path().join(ASIDE).join("availability.json.zst").exists(), "put aside");
-        assert_eq!(held(image.path(), writer("dist-9", None)).drain, None, "nor at the next start");
+        assert_eq!(held(image.path(), writer("dist-9", None)).drain, None, "the next start loads nothing either");
     }
 }
 
@@ -142,12 +146,13 @@ async fn nothing_is_taken_up_in_an_image_of_another_node() {
 fn the_log_says_whose_state_is_not_taken_up() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).finish();
-    // While there is but one, tracing asks whichever thread comes to a line first whether anybody listens, for all threads.
+    // With only one dispatcher, tracing caches a call site's interest from the first thread that reaches it, and
+    // applies that to all threads.
     let _another = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
     let _logging = tracing::subscriber::set_default(subscriber);
     StateDir::open(image_of(&signed()).path(), writer("dist-2", None)).unwrap();
     let logged = std::fs::read_to_string(log.path()).unwrap();
-    assert!(logged.contains("the state of dist-1, and this is dist-2: it is not taken up"), "{logged}");
+    assert!(logged.contains("the state of dist-1, but this is dist-2; moved that state aside"), "{logged}");
 }
 
 #[tokio::test]
@@ -177,7 +182,7 @@ async fn another_machine_of_that_name_takes_up_nothing_and_an_older_release_read
 async fn a_file_that_names_nobody_is_whose_the_others_are() {
     let folder = image_of(&released("dist-2"));
     held(folder.path(), writer("dist-2", None));
-    // Only the generation was written since.
+    // Of the state files, only the generation has been rewritten.
     let image = image_of(folder.path());
     assert_eq!(held(image.path(), writer("dist-9", None)), NOTHING);
     assert!(held(folder.path(), writer("dist-2", None)).controls.is_some_and(|controls| controls.protected));

@@ -1,10 +1,15 @@
-//! What must survive the agent, as JSON in files of `STATE_DIR`: its drain (`drain.json`), the orchestrators' terms that
-//! it knows (`terms.json`), pauses and its own protection (`controls.json`), what paths that it deleted were configured
-//! with (`paths.json`), load balancers that know it to be in service (`balancers.json`), its record of availability, and
-//! the generation of its last start. For the agent's user only: a camera's URL may hold a password.
+//! Stores agent state as JSON files in `STATE_DIR`. Only the agent's account can read them, because a camera's URL may
+//! contain a password.
 //!
-//! A thread for each file writes, in the order of the calls. A disk that hangs holds the event loop up once, for
-//! [`SAVED_WITHIN`], and what could not be written is tried again until it is, or something newer is.
+//! - `drain.json`: the drain in progress
+//! - `terms.json`: the known election terms
+//! - `controls.json`: pauses and this node's protection
+//! - `paths.json`: the settings of paths that the agent deleted
+//! - `balancers.json`: the load balancers that have seen this node in service
+//! - `generation`: the gossip generation of the last start
+//!
+//! Each file has its own writer thread, which preserves the order of writes. A hung disk blocks the event loop only
+//! once, for [`SAVE_TIMEOUT`]. A failed write is retried until it succeeds or a newer one replaces it.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -22,19 +27,19 @@ use tokio::sync::oneshot;
 
 use super::state_dir::{self, StateDir};
 
-/// The event loop waits for the disk this long at most. A write of some kilobytes with its sync takes milliseconds; one
-/// that takes longer than this must not keep a drain from its deadlines.
+/// The longest that the event loop waits for a write. Writing and syncing a few kilobytes takes milliseconds, and a
+/// slow disk must not make a drain miss its deadlines.
 pub const SAVED_WITHIN: Duration = Duration::from_secs(2);
 
-/// What the disk did not take is tried again after this long.
+/// How often a failed write is retried.
 const TRY_AGAIN: Duration = Duration::from_secs(1);
 
-/// One file, which holds a `T` or is not there.
+/// A file that either contains a `T` or does not exist.
 #[derive(Debug)]
 pub struct StateFile<T> {
     path: PathBuf,
     writer: mpsc::Sender<Job<T>>,
-    /// The writer is with a job that nobody waits for any more.
+    /// True while the writer is stuck on a write that has already timed out.
     behind: Arc<AtomicBool>,
 }
 
@@ -44,20 +49,20 @@ struct Job<T> {
     done: oneshot::Sender<io::Result<()>>,
 }
 
-/// Why there is no saved state to go on from.
+/// The reason why saved state cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    #[error("cannot use the state directory {dir}; create it, writable for the agent, or set node.state_dir")]
+    #[error("cannot use the state directory {dir}; create it and make it writable by the agent, or change node.state_dir")]
     Directory { dir: PathBuf, source: io::Error },
-    #[error("cannot read {path}; the agent starts as if it had not been there")]
+    #[error("cannot read {path}; the agent starts without this state")]
     Read { path: PathBuf, source: io::Error },
-    #[error("{path} is damaged; the agent starts as if it had not been there")]
+    #[error("{path} is damaged; the agent starts without this state")]
     Damaged { path: PathBuf, source: serde_json::Error },
 }
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
     /// # Errors
-    /// [`StateError::Directory`] when no thread can be made.
+    /// Returns [`StateError::Directory`] if the writer thread cannot be spawned.
     pub fn open(dir: &StateDir, name: &str) -> Result<Self, StateError> {
         let failed = |source| StateError::Directory { dir: dir.path.clone(), source };
         let path = dir.path.join(name);
@@ -70,7 +75,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
     }
 
     /// # Errors
-    /// [`StateError::Read`], [`StateError::Damaged`]; the file is left as it is, for whoever looks into it.
+    /// Returns [`StateError::Read`] or [`StateError::Damaged`]. The file is left in place for inspection.
     pub fn load(&self) -> Result<Option<T>, StateError> {
         let content = match std::fs::read(&self.path) {
             Ok(content) => content,
@@ -81,14 +86,14 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
         state_dir::state(&content).map(Some).map_err(damaged)
     }
 
-    /// On disk when it returns: written beside, synced, renamed over. `None` removes the file.
+    /// Writes the state atomically and syncs it to disk. `None` removes the file.
     ///
     /// # Errors
-    /// What the file system says, or `TimedOut` after [`SAVED_WITHIN`]; the file then holds what it held before, and
-    /// the writer tries on.
+    /// Returns the file system's error, or `TimedOut` after [`SAVE_TIMEOUT`]. The file then keeps its old contents, and
+    /// the writer keeps retrying.
     pub async fn save(&self, saved: Option<T>) -> io::Result<()> {
-        let ended = || io::Error::other("the writer of the state file has ended");
-        let late = || io::Error::new(io::ErrorKind::TimedOut, "the disk is slow to take it");
+        let ended = || io::Error::other("the state file's writer thread has stopped");
+        let late = || io::Error::new(io::ErrorKind::TimedOut, "the write to disk timed out");
         let (done, written) = oneshot::channel();
         self.writer.send(Job { saved, done }).map_err(|_| ended())?;
         if self.behind.load(Ordering::Relaxed) {
@@ -104,33 +109,34 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> StateFile<T> {
     }
 }
 
-/// Of the last start, in the environment of an agent that [starts anew](start_anew).
+/// The environment variable that passes the last generation to an agent that [restarts itself](restart_process).
 const LAST_START: &str = "MTXFLEET_LAST_START";
 
-/// Starts this program anew in the place of this process, as what began after `last`. Returns where that fails.
+/// Re-executes this program in the current process. The new agent uses a generation greater than `last`. Returns only
+/// on failure.
 pub fn start_anew(last: u64) -> io::Error {
     let mut arguments = std::env::args_os();
     let program = arguments.next().unwrap_or_else(|| "mtxfleet".into());
     std::process::Command::new(program).args(arguments).env(LAST_START, last.to_string()).exec()
 }
 
-/// `now`, or, where the clock was set back since the last start, one more than that start's: other nodes refuse the
-/// gossip of a generation older than one they have heard. Kept in `STATE_DIR/generation`.
+/// Returns the gossip generation for this start and saves it in `STATE_DIR/generation`. This is `now`, or one more than
+/// the last generation if the clock was set back. Peers reject a generation that is older than one they have seen.
 pub fn next_generation(dir: &StateDir, now: UnixMillis) -> UnixMillis {
     let path = dir.path.join("generation");
     let on_disk = std::fs::read(&path).ok().and_then(|content| state_dir::state::<u64>(&content).ok());
     let last = on_disk.max(std::env::var(LAST_START).ok().and_then(|last| last.parse().ok()));
     let next = last.map_or(now.0, |last| now.0.max(last.saturating_add(1)));
     if next != now.0 {
-        tracing::warn!(last, now = now.0, "the clock was set back since the last start; check it");
+        tracing::warn!(last, now = now.0, "the system clock was set back since the last start; check it");
     }
     if let Err(error) = write(&path, next.to_string().as_bytes()) {
-        tracing::warn!(%error, "the generation of this start is not on disk");
+        tracing::warn!(%error, "cannot save the gossip generation");
     }
     UnixMillis(next)
 }
 
-/// Until the [`StateFile`] is dropped.
+/// The writer thread. It runs until the [`StateFile`] is dropped.
 fn write_all<T: Serialize>(path: &Path, jobs: &mpsc::Receiver<Job<T>>, behind: &AtomicBool) {
     let mut unwritten: Option<Option<T>> = None;
     loop {
@@ -140,7 +146,7 @@ fn write_all<T: Serialize>(path: &Path, jobs: &mpsc::Receiver<Job<T>>, behind: &
         };
         match job {
             Ok(job) => {
-                // Of those that came while the disk hung, the newest counts; nobody waits for the others any more.
+                // If writes queued up while the disk hung, only the newest matters. The others have timed out.
                 let job = jobs.try_iter().last().unwrap_or(job);
                 let result = put(path, job.saved.as_ref());
                 unwritten = result.is_err().then_some(job.saved);
@@ -170,7 +176,7 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()?;
     std::fs::rename(&beside, path)?;
-    // The new name is on disk when its folder is.
+    // Sync the directory, so that the rename is durable.
     path.parent().map_or(Ok(()), |folder| std::fs::File::open(folder)?.sync_all())
 }
 
@@ -212,7 +218,7 @@ mod tests {
     #[tokio::test]
     async fn a_disk_that_hangs_is_waited_for_once_and_never_for_long() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        // Opening a pipe for writing waits for its reader, as a disk that hangs would.
+        // Opening a FIFO for writing blocks until it has a reader, which simulates a hung disk.
         let made = std::process::Command::new("mkfifo").arg(dir.path().join("drain.new")).status();
         assert!(made.expect("mkfifo").success());
         let file = open(dir.path());
@@ -231,7 +237,7 @@ mod tests {
         let file = open(dir.path());
         let in_the_way = dir.path().join("drain.new");
         std::fs::create_dir(&in_the_way).expect("made");
-        file.save(Some(a_drain())).await.expect_err("a directory is no file");
+        file.save(Some(a_drain())).await.expect_err("a directory blocks the temporary file");
         std::fs::remove_dir(&in_the_way).expect("removed");
         let written = async {
             while file.load().expect("readable").is_none() {
@@ -255,14 +261,14 @@ mod tests {
     async fn what_was_saved_is_loaded_and_a_damaged_file_is_an_error_not_a_panic() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let file = open(&dir.path().join("new"));
-        assert!(file.load().expect("no file is no error").is_none());
+        assert!(file.load().expect("a missing file is not an error").is_none());
         let saved = a_drain();
         file.save(Some(saved.clone())).await.expect("saved");
         assert_eq!(file.load().expect("readable"), Some(saved));
         std::fs::write(dir.path().join("new/drain.json"), b"{\"draining\":{").expect("written");
         assert!(matches!(file.load(), Err(StateError::Damaged { .. })));
         file.save(None).await.expect("removed");
-        file.save(None).await.expect("removing nothing is no error");
+        file.save(None).await.expect("removing a missing file is not an error");
         assert!(file.load().expect("no file").is_none());
     }
 }

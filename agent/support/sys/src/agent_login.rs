@@ -1,27 +1,28 @@
-//! What an agent shows to another whose address it has from gossip.
+//! The credentials and HTTP clients that an agent uses to call other agents, whose addresses it learns from gossip.
 
 use tokio::sync::watch;
 
-/// Good for reports and recordings alone: whoever names an address of its own in gossip learns no token that orders, nor one
-/// that workers have.
+/// The credentials that an agent presents to other agents. Its token only allows reports and recordings, so a node that
+/// advertises a rogue address cannot capture the operator or worker token.
 #[derive(Clone)]
 pub struct AgentLogin {
-    /// Derived from the cluster key.
+    /// The agent token, which is derived from the cluster key.
     pub token: String,
-    /// For agents of a release before ([`mtxfleet_wire::NodeFacts::knows_agents`]), which want a worker's or an operator's. It follows the
-    /// configuration.
+    /// The worker or operator token for agents of older releases, which do not accept the agent token (see
+    /// [`mtxfleet_wire::NodeFacts::knows_agents`]). It is updated on reload.
     pub before: watch::Sender<Option<String>>,
-    /// Fingerprints of what the fleet's agents show through TLS.
+    /// The fingerprints of the TLS certificates that the fleet's agents present.
     pub certificates: Vec<String>,
 }
 
 impl AgentLogin {
-    /// For [`mtxfleet_wire::NodeFacts::agent_url`].
+    /// Returns a client builder for URLs from [`mtxfleet_wire::NodeFacts::agent_url`].
     pub fn client(&self) -> reqwest::ClientBuilder {
         direct_to(self.certificates.clone())
     }
 
-    /// `knows_agents` is what the other says of itself.
+    /// Adds the bearer token to a request. `knows_agents` is true if the other agent advertises that it accepts the
+    /// agent token.
     pub fn sign(&self, request: reqwest::RequestBuilder, knows_agents: bool) -> reqwest::RequestBuilder {
         match &*self.before.borrow() {
             _ if knows_agents => request.bearer_auth(&self.token),
@@ -33,17 +34,17 @@ impl AgentLogin {
 
 impl std::fmt::Debug for AgentLogin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("AgentLogin(...)")
+        f.write_str("AgentCredentials(...)")
     }
 }
 
-/// For this machine's MediaMTX and for other agents: no proxy that the environment names stands in between, and is told a
-/// credential.
+/// Returns a client builder for the local MediaMTX and for other agents. It ignores proxy environment variables, so
+/// that no proxy sees the credentials.
 pub fn direct() -> reqwest::ClientBuilder {
     reqwest::Client::builder().no_proxy().pool_idle_timeout(mtxfleet_wire::KEPT_FOR)
 }
 
-/// The same for agents that may show one of these certificates.
+/// Like [`direct`], but also trusts the certificates with these fingerprints.
 pub fn direct_to(fingerprints: Vec<String>) -> reqwest::ClientBuilder {
     direct().tls_backend_preconfigured(mtxfleet_tls::trusting(mtxfleet_tls::Trusted::Also(fingerprints)))
 }

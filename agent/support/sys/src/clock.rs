@@ -1,11 +1,11 @@
 //! The only place where the agent reads a clock.
-#![expect(clippy::disallowed_methods, reason = "this is that place")]
+#![expect(clippy::disallowed_methods, reason = "this module is the agent's only source of time")]
 
 use std::time::{Instant, SystemTime};
 
 use mtxfleet_wire::{Mono, UnixMillis};
 
-/// Monotonic time counts from the making of this value.
+/// A monotonic clock that counts from its creation.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     started: Instant,
@@ -20,7 +20,7 @@ impl Clock {
         Mono(self.started.elapsed())
     }
 
-    /// Wall time; 0 on a machine whose clock is before 1970.
+    /// Returns the wall-clock time, or 0 if the system clock is before 1970.
     pub fn wall() -> UnixMillis {
         let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         UnixMillis(since_epoch.as_millis() as u64)

@@ -1,21 +1,22 @@
-//! Figures, as each part gives its own to `/metrics`.
+//! The types and macro with which each component declares its Prometheus metrics and supplies samples to `/metrics`.
 
-/// A metric by name. Names follow Prometheus's conventions: `mtxfleet_`, base units, `_total` for counters.
+/// The definition of a metric. Names follow Prometheus conventions: the prefix `mtxfleet_`, base units, and `_total`
+/// for counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Metric {
     pub name: &'static str,
     pub help: &'static str,
-    /// It only grows.
+    /// True for a counter, false for a gauge.
     pub counts: bool,
 }
 
 impl Metric {
-    /// A figure that goes up and down.
+    /// Defines a metric whose value can go up and down.
     pub const fn gauge(name: &'static str, help: &'static str) -> Self {
         Self { name, help, counts: false }
     }
 
-    /// A figure that only grows while the process lives.
+    /// Defines a metric whose value only increases while the process runs.
     pub const fn counter(name: &'static str, help: &'static str) -> Self {
         Self { name, help, counts: true }
     }
@@ -30,12 +31,13 @@ impl Metric {
     }
 }
 
-/// Declares figures, and a list of them for the reference: `figures! { FIGURES; gauge NAME = "mtxfleet_name", "What it says."; }`.
+/// Declares metrics as statics, plus a list of them for the reference page. The input is the list's name and one line
+/// per metric, such as `METRICS; gauge NAME = "mtxfleet_name", "Description.";`.
 #[macro_export]
 macro_rules! figures {
     ($list:ident; $($kind:ident $name:ident = $text:literal, $help:literal;)*) => {
         $(static $name: $crate::figures::Metric = $crate::figures::Metric::$kind($text, $help);)*
-        /// All of these.
+        /// All metrics that this module declares.
         pub static $list: &[&$crate::figures::Metric] = &[$(&$name),*];
     };
 }
@@ -48,5 +50,5 @@ pub struct Sample {
     pub value: f64,
 }
 
-/// Gives an edge's figures when asked. Must not wait.
+/// Returns an adapter's current samples. It must not block.
 pub type Collector = Box<dyn Fn() -> Vec<Sample> + Send + Sync>;

@@ -1,5 +1,5 @@
-//! What every part that touches the outside takes from here: the clock, the disk, TLS, HTTP to other agents; and how it tells of itself, by
-//! figures and by what is wrong.
+//! Utilities that the agent's adapters share: the clock, disk space, TLS setup and HTTP clients for other agents. It
+//! also defines the types with which adapters report metrics and problems.
 
 pub mod agent_login;
 pub mod clock;

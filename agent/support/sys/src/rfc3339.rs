@@ -1,26 +1,26 @@
-//! Times as people and MediaMTX's API write them, which is Go's: RFC 3339 with up to nine decimals, in any zone.
+//! Parses RFC 3339 timestamps as Go and MediaMTX write them, with up to nine decimals and any UTC offset.
 
 use jiff::civil::date;
 use jiff::fmt::temporal::Pieces;
 use mtxfleet_wire::UnixMillis;
 
-/// `None` when the text is no such time, or one before 1970.
+/// Returns `None` if the text is not a valid timestamp or is before 1970.
 pub fn parse(text: &str) -> Option<UnixMillis> {
     millis(text).and_then(|since_1970| u64::try_from(since_1970).ok()).map(UnixMillis)
 }
 
-/// Also one before 1970.
+/// Returns true for any valid timestamp, including one before 1970.
 pub fn is_time(text: &str) -> bool {
     millis(text).is_some()
 }
 
 fn millis(text: &str) -> Option<i64> {
-    // jiff reads more of ISO 8601 than MediaMTX, which is handed these texts.
+    // jiff accepts more ISO 8601 forms than MediaMTX does, and these strings are passed on to MediaMTX.
     let (to_the_second, rest) = text.split_at_checked("2026-11-23T15:22:33".len())?;
     let zone = rest.trim_start_matches(|c: char| c == '.' || c.is_ascii_digit());
     let is_rfc3339 = matches!(to_the_second.as_bytes(), [_, _, _, _, b'-', .., b':', _, _])
         && matches!(zone.as_bytes(), [b'Z' | b'z'] | [b'+' | b'-', _, _, b':', _, _]);
-    // Its `Timestamp` ends before the last day of 9999, by which people mean "never".
+    // Avoid jiff's `Timestamp`, whose range ends before 9999-12-31. Users write that date to mean "never".
     let pieces = Pieces::parse(text).ok().filter(|_| is_rfc3339)?;
     let local = pieces.date().to_datetime(pieces.time()?).duration_since(date(1970, 1, 1).into());
     Some(local.as_millis() as i64 - i64::from(pieces.to_numeric_offset()?.seconds()) * 1000)
@@ -75,7 +75,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn nothing_makes_it_panic(text in "[0-9TZ:.+ -]{0,40}|\\PC{0,40}") {
+        fn parse_never_panics(text in "[0-9TZ:.+ -]{0,40}|\\PC{0,40}") {
             let _ = parse(&text);
         }
     }

@@ -1,7 +1,8 @@
-//! A certificate and its key, made of 32 secret bytes.
+//! Derives a self-signed certificate and its key from 32 secret bytes.
 //!
-//! Architecture invariant: the same bytes give the same certificate on every node and in every release, since MediaMTX trusts one by its
-//! hash. Ed25519 signs without chance (RFC 8032), and the encoding is written out here, where no new version of a library changes it.
+//! Architecture invariant: the same bytes give the same certificate on every node and in every release, because
+//! MediaMTX pins its hash. Ed25519 signatures are deterministic (RFC 8032), and the DER encoding is written by hand so
+//! that no library upgrade can change it.
 
 use std::sync::Arc;
 
@@ -11,26 +12,28 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 
+// ASN.1 DER tags (X.690).
 const INTEGER: u8 = 0x02;
 const BITS: u8 = 0x03;
 const OCTETS: u8 = 0x04;
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 
-/// The algorithm (RFC 8410, section 3).
+/// The `id-Ed25519` algorithm identifier (RFC 8410, section 3).
 const ED25519: &[u8] = &[SEQUENCE, 5, 0x06, 3, 0x2b, 0x65, 0x70];
 const COMMON_NAME: &[u8] = &[0x06, 3, 0x55, 0x04, 0x03];
 const VERSION_3: &[u8] = &[0xa0, 3, INTEGER, 1, 2];
-/// From 1970 on, and without an end (RFC 5280, section 4.1.2.5): no clock is wrong enough, and a new cluster key renews it.
+/// A validity period from 1970 with no expiry (RFC 5280, section 4.1.2.5). A wrong clock cannot invalidate the
+/// certificate, and rotating the cluster key replaces it.
 const ALWAYS: &[u8] = b"\x17\x0d700101000000Z\x18\x0f99991231235959Z";
-/// The one extension: basic constraints, of no authority.
+/// The only extension: basic constraints with `cA` false (RFC 5280, section 4.2.1.9).
 const NO_AUTHORITY: &[u8] = &[0xa3, 13, SEQUENCE, 11, SEQUENCE, 9, 0x06, 3, 0x55, 0x1d, 0x13, OCTETS, 2, SEQUENCE, 0];
 
-/// Signed by itself. `Debug` shows no key.
+/// A self-signed certificate and its private key. The `Debug` output omits the key.
 #[derive(Clone)]
 pub struct Identity {
     certificate: Vec<u8>,
-    /// PKCS #8.
+    /// The private key in PKCS #8 format.
     key: Vec<u8>,
 }
 
@@ -39,7 +42,7 @@ impl Identity {
     pub fn of(seed: &[u8; 32]) -> Self {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a key");
         let public = pair.public_key().as_ref();
-        // OpenSSL tells those that it trusts apart by their names.
+        // Give each certificate a distinct subject, because OpenSSL looks up trusted certificates by name.
         let name = der(0x0c, &[b"mtxfleet ", super::hex(&public[..8]).as_bytes()]);
         let name = der(SEQUENCE, &[&der(SET, &[&der(SEQUENCE, &[COMMON_NAME, &name])])]);
         let (serial, validity) = ([INTEGER, 1, 1], der(SEQUENCE, &[ALWAYS]));
@@ -55,23 +58,23 @@ impl Identity {
         super::fingerprint(&self.certificate)
     }
 
-    /// For anybody.
+    /// Returns the public certificate in PEM format.
     pub fn certificate_pem(&self) -> String {
         pem("CERTIFICATE", &self.certificate)
     }
 
-    /// The certificate and its key, for one file.
+    /// Returns the certificate and the private key as one PEM text.
     pub fn secret_pem(&self) -> String {
         self.certificate_pem() + &pem("PRIVATE KEY", &self.key)
     }
 
-    /// A server that shows it.
+    /// Returns a TLS server configuration that presents this certificate.
     pub fn server(&self) -> Arc<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let builder = builder.with_safe_default_protocol_versions().expect("ring has them").with_no_client_auth();
+        let builder = builder.with_safe_default_protocol_versions().expect("ring supports the default protocol versions").with_no_client_auth();
         let key = PrivatePkcs8KeyDer::from(self.key.clone()).into();
         Arc::new(
-            builder.with_single_cert(vec![self.certificate.clone().into()], key).expect("they were made as a pair"),
+            builder.with_single_cert(vec![self.certificate.clone().into()], key).expect("the key matches the certificate"),
         )
     }
 }
@@ -82,7 +85,7 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// One value of X.690, of less than 64 KiB.
+/// Encodes one DER value (X.690) of less than 64 KiB.
 fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let head = match (content.len() as u16).to_be_bytes() {

@@ -1,5 +1,5 @@
-//! TLS between a fleet's machines needs no authority: each node makes the same certificates of the cluster's key, and sealed gossip
-//! says which of them it shows.
+//! TLS between a fleet's machines without a certificate authority. Every node derives the same certificates from the
+//! cluster key, and advertises their fingerprints in encrypted gossip. Clients pin those fingerprints.
 
 mod identity;
 mod trust;
@@ -10,12 +10,12 @@ use rustls::pki_types::pem::PemObject as _;
 pub use identity::Identity;
 pub use trust::{Trusted, trusting};
 
-/// SHA-256 of a certificate in small hexadecimal digits, as MediaMTX's `sourceFingerprint` has it.
+/// Returns the certificate's SHA-256 hash in lowercase hexadecimal, the format of MediaMTX's `sourceFingerprint`.
 pub fn fingerprint(der: &[u8]) -> String {
     hex(ring::digest::digest(&ring::digest::SHA256, der).as_ref())
 }
 
-/// Those of all certificates in a PEM text, in its order.
+/// Returns the fingerprints of all certificates in a PEM text, in order.
 pub fn fingerprints(pem: &[u8]) -> impl Iterator<Item = String> {
     CertificateDer::pem_slice_iter(pem).map_while(Result::ok).map(|certificate| fingerprint(&certificate))
 }

@@ -1,4 +1,4 @@
-//! Whom a client takes for the server that it means.
+//! Verifies server certificates by pinned fingerprint, optionally falling back to the system's certificate authorities.
 
 use std::sync::{Arc, LazyLock};
 
@@ -10,22 +10,22 @@ use rustls_platform_verifier::Verifier;
 
 static RING: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
 
-/// Read when they are first needed: a small container has none.
+/// The system's certificate authorities. They are loaded on first use, because a minimal container has none.
 static AUTHORITIES: LazyLock<Result<Verifier, Error>> = LazyLock::new(|| Verifier::new(Arc::clone(&RING)));
 
-/// Who shows a certificate must also have its key, as ever.
+/// The server certificates that a client accepts. In every case the server must prove that it has the private key.
 #[derive(Debug, Clone)]
 pub enum Trusted {
     Anybody,
-    /// The certificate with this [`fingerprint`](crate::fingerprint), whatever names it has.
+    /// Only the certificate with this [`fingerprint`](crate::fingerprint), regardless of its host names.
     Only(String),
-    /// These, and what the machine's authorities vouch for.
+    /// The certificates with these fingerprints, and any that the system's certificate authorities have issued.
     Also(Vec<String>),
 }
 
 pub fn trusting(trusted: Trusted) -> ClientConfig {
     let builder = ClientConfig::builder_with_provider(Arc::clone(&RING)).with_safe_default_protocol_versions();
-    let builder = builder.expect("ring has them").dangerous();
+    let builder = builder.expect("ring supports the default protocol versions").dangerous();
     builder.with_custom_certificate_verifier(Arc::new(trusted)).with_no_client_auth()
 }
 
@@ -41,7 +41,7 @@ impl ServerCertVerifier for Trusted {
         let fingerprint = crate::fingerprint(shown);
         match self {
             Self::Only(trusted) if *trusted != fingerprint => {
-                Err(Error::General("the server has another certificate than the one that is trusted".to_owned()))
+                Err(Error::General("the server's certificate does not match the pinned fingerprint".to_owned()))
             }
             Self::Also(trusted) if !trusted.contains(&fingerprint) => {
                 AUTHORITIES.as_ref().map_err(Clone::clone)?.verify_server_cert(shown, intermediates, name, ocsp, now)
@@ -86,7 +86,7 @@ mod tests {
         while ends.iter().any(|end| end.is_handshaking()) {
             let mut sent = Vec::new();
             ends[0].write_tls(&mut sent).unwrap();
-            assert!(ends[1].read_tls(&mut &sent[..]).unwrap() > 0, "they wait for each other");
+            assert!(ends[1].read_tls(&mut &sent[..]).unwrap() > 0, "the handshake is deadlocked");
             if ends[1].process_new_packets().is_err() {
                 return false;
             }

@@ -1,25 +1,26 @@
-//! Figures as people and spreadsheets write them. Whether a comma stands before decimals or thousands is a matter of the whole
-//! file: one figure that shows it is enough.
+//! Parses numbers in the regional formats that spreadsheets export. The decimal separator is determined once for the
+//! whole file, and one unambiguous number is enough to determine it.
 
 use super::TraceError;
 
-/// What stands where there is no figure.
+/// The cell contents that mean "no value".
 const BLANK: [&str; 7] = ["", "-", "null", "nan", "na", "n/a", "#n/a"];
 
-/// How the figures of a file are written.
+/// The number format of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Numbers {
-    /// Before decimals.
+    /// The decimal separator.
     decimal: char,
 }
 
-/// What the marks of one figure say.
+/// What one number reveals about the file's decimal separator.
 #[derive(Debug, PartialEq, Eq)]
 enum Marks {
     None,
-    /// This one stands before decimals, or the other one before thousands.
+    /// This character is the decimal separator, either because it is used as one or because the other mark separates
+    /// thousands.
     Decimal(char),
-    /// One mark with three digits behind it.
+    /// The number has a single mark followed by three digits, which could separate decimals or thousands.
     Either(char),
 }
 
@@ -27,13 +28,13 @@ pub(super) fn is_blank(cell: &str) -> bool {
     BLANK.iter().any(|blank| cell.eq_ignore_ascii_case(blank))
 }
 
-/// Whether a cell is meant as a figure.
+/// Whether a cell starts like a number.
 pub(super) fn begins(cell: &str) -> bool {
     cell.trim_start_matches(['-', '+', '.', ',']).starts_with(|c: char| c.is_ascii_digit())
 }
 
 impl Numbers {
-    /// `figures` are the cells that have any, with their lines.
+    /// Determines the number format from all value cells, each paired with its line number.
     pub(super) fn of<'a>(figures: impl Iterator<Item = (usize, &'a str)>, separator: char) -> Result<Self, TraceError> {
         let mut decimal = None;
         let mut unclear = None;
@@ -49,14 +50,14 @@ impl Numbers {
         }
         match (decimal, unclear) {
             (Some(decimal), _) => Ok(Self { decimal }),
-            // Who has a comma for decimals separates cells by something else.
+            // Default to a point. Files that use decimal commas do not also use commas between cells.
             (None, None) => Ok(Self { decimal: '.' }),
             (None, Some(_)) if separator == ',' => Ok(Self { decimal: '.' }),
             (None, Some((line, text))) => Err(two_figures(line, text)),
         }
     }
 
-    /// `None` for what is no figure from 0 upwards.
+    /// Parses a number. Returns `None` unless it is finite and non-negative.
     pub(super) fn read(self, text: &str) -> Option<f64> {
         let text = text.replace(['\u{a0}', '\u{202f}', '\u{2009}', '\''], " ");
         let (whole, decimals) = text.split_once(self.decimal).unwrap_or((&text, ""));
@@ -66,7 +67,7 @@ impl Numbers {
         let has_digits = |group: &&str, count: &[usize]| {
             count.contains(&group.len()) && group.bytes().all(|byte| byte.is_ascii_digit())
         };
-        // In India the groups before the last have two digits.
+        // In the Indian format, the groups before the last have two digits.
         let fits = match &rest[..] {
             [] => true,
             [between @ .., last] => {

@@ -1,31 +1,31 @@
-//! Rows of cells, out of a text in whatever form it was saved.
+//! Splits CSV text into rows and cells. It detects the encoding, the line endings and the separator.
 
 use super::TraceError;
 
-/// Between the cells, the rarer ones first: commas also stand in figures.
+/// The candidate separators in order of preference. The comma is last because it also appears inside numbers.
 const SEPARATORS: [char; 3] = ['\t', ';', ','];
 
 #[derive(Debug)]
 pub(super) struct Table {
     pub(super) separator: char,
-    /// Without those that have no cell.
+    /// The rows, excluding blank lines and comments.
     pub(super) rows: Vec<Row>,
 }
 
 #[derive(Debug)]
 pub(super) struct Row {
-    /// Counted from 1.
+    /// The line number, starting at 1.
     pub(super) line: usize,
-    /// Without quotes and spaces around.
+    /// The cells, with quotes and surrounding spaces removed.
     pub(super) cells: Vec<String>,
     text: String,
 }
 
 impl Table {
-    /// Lines that begin with `#` are comments.
+    /// Parses a table. Lines that begin with `#` are comments.
     pub(super) fn read(text: &str) -> Self {
         let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
-        // A line for Excel, which names the separator.
+        // Excel can name the separator in a first line such as `sep=;`.
         let told = text.lines().next().and_then(|line| line.trim_matches('"').strip_prefix("sep="));
         let separator =
             told.and_then(|told| told.chars().next()).filter(char::is_ascii).unwrap_or_else(|| separator(&text));
@@ -40,7 +40,8 @@ impl Table {
     }
 }
 
-/// Between quotes a separator is none, and two quotes are one (RFC 4180). A cell ends with its line: no figure has two.
+/// Splits a line into cells. Within quotes, separators are literal and a doubled quote is one quote (RFC 4180). Cells
+/// cannot span lines, which numbers never need.
 fn cells(line: &str, separator: char) -> Vec<String> {
     let (mut cells, mut cell) = (Vec::new(), String::new());
     let (mut is_quoted, mut last) = (false, separator);
@@ -71,14 +72,15 @@ impl Row {
     }
 }
 
-/// The first that stands in most lines; a comma where none does.
+/// Returns the first candidate separator that appears in most lines, or a comma if none does.
 fn separator(text: &str) -> char {
     let lines = || text.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
     let is_in_most = |mark: &char| 2 * lines().filter(|line| line.contains(*mark)).count() > lines().count();
     SEPARATORS.into_iter().find(is_in_most).unwrap_or(',')
 }
 
-/// What is neither UTF-8 nor UTF-16 was saved in one of the codes for Western languages, whose figures and separators are those of Latin-1.
+/// Decodes UTF-8 or UTF-16, and falls back to Latin-1. Other Western encodings have the same digits and separators as
+/// Latin-1.
 pub(super) fn decoded(bytes: &[u8]) -> String {
     mtxfleet_wire::text_of(bytes.to_vec()).unwrap_or_else(|_| bytes.iter().map(|byte| char::from(*byte)).collect())
 }

@@ -26,7 +26,7 @@ fn a_blank_is_unknown_until_the_next_line_and_the_world_goes_on() {
     assert_eq!(good("0,NaN\n5,1\n10,null\n").readers.unknown, [0..1, 2..3]);
 }
 
-/// Ten minutes, with a load that is no whole number of thousands.
+/// Ten minutes of load, with reader counts on both sides of the thousands separator.
 const ROWS: [(&str, u32, &str, &str); 3] = [
     ("2026-01-05T00:00:00Z", 1_000, "4000000", "2.5"),
     ("2026-01-05T00:05:00Z", 1_250, "5000000", "3.125"),
@@ -141,6 +141,6 @@ fn what_can_be_read_in_two_ways_is_refused_with_what_to_write() {
     let figure = wrong("time;readers\n0;1.200\n5;1.300\n");
     assert!(figure.starts_with("line 2: ") && figure.ends_with("write 1200, or 1.2000"), "{figure}");
     let day = wrong("time,readers\n01/02/2026 10:00,3\n01/02/2026 10:01,3\n");
-    assert!(day.starts_with("line 2: \"01/02/2026 10:00\" can be two days; write the year first"), "{day}");
-    assert!(wrong("time,readers\n46027.4166,3\n46027.4583,3\n").contains("less than a second apart"), "a day's number");
+    assert!(day.starts_with("line 2: the date \"01/02/2026 10:00\" is ambiguous; write the year first"), "{day}");
+    assert!(wrong("time,readers\n46027.4166,3\n46027.4583,3\n").contains("less than a second apart"), "spreadsheet day numbers");
 }

@@ -1,4 +1,4 @@
-//! Times as dashboards and spreadsheets write them, in seconds.
+//! Parses the time formats that dashboards and spreadsheets export, and converts them to seconds.
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -6,16 +6,18 @@ use jiff::tz::TimeZone;
 
 use super::number::Numbers;
 
-/// What a column of times is called.
+/// The accepted names of the time column.
 pub(super) const NAMES: [&str; 8] = ["time", "timestamp", "date", "datetime", "date/time", "date time", "seconds", "t"];
 
-/// Unix times from here on are milliseconds, microseconds, nanoseconds: as seconds they would be after the year 5000.
+/// Thresholds and divisors for Unix times in nanoseconds, microseconds and milliseconds. Read as seconds, these values
+/// would be after the year 5000.
 const SMALLER: [(f64, f64); 3] = [(1e17, 1e9), (1e14, 1e6), (1e11, 1e3)];
 
-/// Written with the day first wherever points stand between.
+/// Date formats with dots, which always put the day first.
 const WITH_POINTS: [&str; 3] = ["%d.%m.%Y %H:%M:%S", "%d.%m.%Y %H:%M", "%d.%m.%Y, %H:%M:%S"];
 
-/// Seconds, of numbers since whatever they count from; dates without an offset are UTC. `unit` is that of the first number.
+/// Parses a number or a date into seconds. Dates without an offset are UTC. `unit` remembers the unit of the first
+/// number, which applies to all later numbers.
 pub(super) fn read(text: &str, numbers: &Numbers, unit: &mut Option<f64>) -> Option<f64> {
     if let Some(number) = text.parse().ok().or_else(|| numbers.read(text)) {
         let found = SMALLER.iter().find(|(least, _)| number >= *least).map_or(1.0, |(_, unit)| *unit);
@@ -28,7 +30,7 @@ pub(super) fn is_time(text: &str) -> bool {
     text.parse::<f64>().is_ok() || date(text).is_some() || is_two_days(text)
 }
 
-/// `01/02/2026` is in January or in February.
+/// Whether the text is an ambiguous date. For example, `01/02/2026` could be in January or February.
 pub(super) fn is_two_days(text: &str) -> bool {
     let parts: Vec<&str> = text.split(['/', '-', ' ', ',']).take(3).collect();
     let is_number = |part: &&str| (1..=4).contains(&part.len()) && part.bytes().all(|byte| byte.is_ascii_digit());

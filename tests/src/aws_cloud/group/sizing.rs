@@ -1,4 +1,4 @@
-//! How many there are, and who comes or goes when that is not what is desired.
+//! Launches and terminates instances so that an Auto Scaling group reaches its desired capacity.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use super::{Group, Process, Swap};
 use crate::aws_cloud::cloud::{Act, Around};
 use crate::aws_cloud::instance::{Instance, Machine, Notices, Stage};
 
-/// After a launch for which EC2 had no machine.
+/// Delay before retrying a launch that failed for lack of capacity.
 const RETRY: Duration = Duration::from_secs(20);
 
 impl Group {
-    /// Launches what is missing and ends what is too much. Says whether it did anything.
+    /// Launches or terminates instances to match the desired capacity. Returns whether it started any activity.
     pub(in crate::aws_cloud) fn size(&mut self, around: &mut Around<'_>) -> bool {
         if self.being_deleted {
             return false;
@@ -42,7 +42,8 @@ impl Group {
         self.activities.len() != before
     }
 
-    /// The oldest of the zone that has the most. `protected`: whether protection counts.
+    /// Chooses the instance to terminate: the oldest in the fullest zone. If `protected` is set, protected instances
+    /// are skipped.
     fn next_to_go(&self, protected: bool) -> Option<usize> {
         let in_zone = |zone: &str| self.counted().filter(|other| other.zone == zone).count();
         let all = self.instances.iter().enumerate();
@@ -50,7 +51,7 @@ impl Group {
         may_go.max_by_key(|(_, it)| (in_zone(&it.zone), std::cmp::Reverse(it.launched))).map(|(at, _)| at)
     }
 
-    /// From the warm pool, if somebody rests there. Gives its id.
+    /// Launches an instance, from the warm pool if one is waiting there, and returns its ID.
     fn launch(&mut self, why: &str, zone: Option<&str>, around: &mut Around<'_>) -> Option<String> {
         if self.suspends(Process::Launch) || around.now < self.not_before {
             return None;
@@ -101,7 +102,7 @@ impl Group {
         id
     }
 
-    /// One more comes, and `old` goes when that one is in service.
+    /// Launches a replacement for `old`, which is terminated once the replacement is in service.
     pub(in crate::aws_cloud) fn swap(&mut self, old: &str, why: &str, zone: Option<&str>, around: &mut Around<'_>) {
         if self.swaps.iter().any(|swap| swap.old == old) {
             return;
@@ -121,13 +122,14 @@ impl Group {
                     }
                 }
                 (Some(_), Some(_)) => self.swaps.push(swap),
-                // One of them is gone: the other counts as all do.
+                // One of the two instances is gone, so the other now counts as an ordinary member.
                 _ => {}
             }
         }
     }
 
-    /// One comes where there are fewest, and one goes where there are most: another than any caller chose.
+    /// Moves one instance from the fullest zone to the emptiest. The group, not an API caller, chooses which instance
+    /// is terminated.
     fn balance_zones(&mut self, around: &mut Around<'_>) {
         let count = |zone: &String| self.counted().filter(|it| it.zone == *zone).count();
         let (most, fewest) =
@@ -144,7 +146,7 @@ impl Group {
         }
     }
 
-    /// Also one whose host EC2 is about to work on.
+    /// Terminates one instance that is unhealthy or has host maintenance scheduled. Returns whether there was one.
     pub(in crate::aws_cloud) fn replace_unhealthy(&mut self, around: &mut Around<'_>) -> bool {
         let fails =
             |it: &Instance| it.counts() && it.missed_at.is_none() && (!it.healthy || it.notices.maintenance.is_some());

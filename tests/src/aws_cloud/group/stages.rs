@@ -1,4 +1,4 @@
-//! From one stage of an instance's life to the next.
+//! Moves the instances of an Auto Scaling group through their lifecycle states.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use crate::aws_cloud::hooks::{Transition, Verdict, Wait};
 use crate::aws_cloud::instance::{Instance, Machine, Rest, Stage};
 
 impl Group {
-    /// Takes every instance as far as it comes by now. Says whether anything changed.
+    /// Applies every state transition that is due. Returns whether anything changed.
     pub(in crate::aws_cloud) fn pass_time(&mut self, around: &mut Around<'_>) -> bool {
         let mut changed = false;
         let ids: Vec<String> = self.instances.iter().map(|instance| instance.id.clone()).collect();
         for id in ids {
-            // One may go while others are seen to.
+            // Look up the index each time, because a step can remove an instance.
             while let Some(at) = self.at(&id)
                 && self.step(at, around)
             {
@@ -35,7 +35,7 @@ impl Group {
             return true;
         }
         if past(instance.missed_at) {
-            // Nobody is there who could answer a hook.
+            // The machine is gone and cannot complete a hook, so skip the hooks.
             self.remove(at, "an instance that is gone", around);
             return true;
         }
@@ -67,7 +67,7 @@ impl Group {
             Stage::EnteringStandby => self.enter(at, Stage::Standby, around),
             Stage::TerminatingProceed => self.remove(at, "", around),
             Stage::Detaching => {
-                // Its machine runs on.
+                // A detached instance keeps running.
                 let left = self.instances.remove(at);
                 self.activities[left.activity].end("Successful", now);
             }
@@ -76,7 +76,7 @@ impl Group {
         true
     }
 
-    /// What a stage begins with.
+    /// Moves the instance to `stage` and performs that stage's entry actions.
     pub(super) fn enter(&mut self, at: usize, stage: Stage, around: &mut Around<'_>) {
         let (now, pace) = (around.now, around.pace);
         let instance = &mut self.instances[at];
@@ -109,7 +109,7 @@ impl Group {
         self.activities[instance.activity].follow(stage, now);
     }
 
-    /// Opens the hooks of a transition; where there are none it goes on at once.
+    /// Starts the lifecycle hooks for a transition. If there are none, the instance proceeds immediately.
     fn hold(&mut self, at: usize, transition: Transition, stage: Stage, around: &mut Around<'_>) {
         let opens = around.now + around.pace.hook_opens;
         let hooks = self.hooks.iter().filter(|hook| hook.transition == transition);
@@ -118,7 +118,7 @@ impl Group {
         self.go_on(at, around);
     }
 
-    /// After a hook was completed: the next stage, unless another one holds it.
+    /// Moves the instance to its next stage, unless a hook is still pending.
     pub(super) fn go_on(&mut self, at: usize, around: &mut Around<'_>) {
         if !self.instances[at].waits.is_empty() {
             return;
@@ -130,7 +130,7 @@ impl Group {
         }
     }
 
-    /// The other hooks that hold it are skipped.
+    /// Applies an `ABANDON` result, which skips the instance's remaining hooks.
     pub(super) fn abandon(&mut self, at: usize, around: &mut Around<'_>) {
         self.instances[at].waits.clear();
         match self.instances[at].stage {
@@ -147,7 +147,7 @@ impl Group {
         }
     }
 
-    /// From any stage, also again after the machine was retained.
+    /// Starts terminating the instance. This works from any stage, including `Retained`.
     pub(super) fn begin_end(&mut self, at: usize, why: &str, around: &mut Around<'_>) {
         self.cools_until = around.now + self.cooldown;
         let description = format!("Terminating EC2 instance: {}", self.instances[at].id);
@@ -175,14 +175,15 @@ impl Group {
         self.activities.len() - 1
     }
 
-    /// EC2 has taken it, or it shut itself down. The group believes in it for a while.
+    /// Marks the machine as gone, because EC2 reclaimed it or it shut itself down. The group notices only after a
+    /// delay.
     pub(in crate::aws_cloud) fn lose_machine(&mut self, at: usize, around: &mut Around<'_>) {
         let instance = &mut self.instances[at];
         if instance.machine == Machine::Running {
             around.acts.push_back(Act::Stop { group: self.name.clone(), instance: instance.id.clone() });
         }
         instance.machine = Machine::Gone;
-        // What the group ended anyway is missed at once.
+        // The group notices immediately if it was already terminating the instance.
         let unnoticed = if instance.stage.ends() { Duration::ZERO } else { around.pace.health_check };
         instance.missed_at = Some(around.now + unnoticed);
         instance.notices.interruption = None;

@@ -1,4 +1,4 @@
-//! Whom balancers send connections to, and whose they cut.
+//! Tests which targets the modelled load balancers route to, and when they close connections.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ fn at(seconds: u64) -> Mono {
     Mono(Duration::from_secs(seconds))
 }
 
-/// Two healthy targets, of which the first began to drain at 100 s.
+/// Returns two healthy targets, the first of which started draining at 100 s.
 fn draining(kind: BalancerKind) -> TargetGroups {
     let mut group = TargetGroup::new("rtsp", kind, 8554);
     group.register("i-1", None, at(0));
@@ -18,7 +18,7 @@ fn draining(kind: BalancerKind) -> TargetGroups {
     let mut groups = TargetGroups::default();
     groups.0.insert("arn".to_owned(), group);
     groups.pass_time(at(100));
-    groups.0.get_mut("arn").expect("there").deregister("i-1", None, at(100));
+    groups.0.get_mut("arn").expect("it exists").deregister("i-1", None, at(100));
     groups
 }
 
@@ -32,14 +32,14 @@ fn an_nlb_sends_newcomers_to_a_draining_target_for_two_minutes_more_and_an_alb_d
     assert_eq!(receivers(&nlb, 219), ["i-1", "i-2"]);
     assert_eq!(receivers(&nlb, 220), ["i-2"]);
     assert_eq!(receivers(&alb, 100), ["i-2"]);
-    // Whatever its delay.
+    // The same is true with a short deregistration delay.
     for kind in [BalancerKind::Network, BalancerKind::Application] {
         let mut short =
             TargetGroup { deregistration_delay: Duration::from_secs(10), ..TargetGroup::new("a", kind, 8554) };
         ["i-1", "i-2"].iter().for_each(|id| short.register(id, None, at(0)));
         let mut groups = TargetGroups([("arn".to_owned(), short)].into());
         groups.pass_time(at(100));
-        groups.0.get_mut("arn").expect("there").deregister("i-1", None, at(100));
+        groups.0.get_mut("arn").expect("it exists").deregister("i-1", None, at(100));
         groups.pass_time(at(150));
         assert_eq!(groups.0["arn"].targets.len(), 1);
         assert_eq!(receivers(&groups, 150).len(), if kind == BalancerKind::Network { 2 } else { 1 });
@@ -50,16 +50,16 @@ fn an_nlb_sends_newcomers_to_a_draining_target_for_two_minutes_more_and_an_alb_d
 #[test]
 fn connections_outlive_an_nlbs_delay_and_are_cut_when_the_target_fails_its_checks() {
     let mut nlb = draining(BalancerKind::Network);
-    let group = nlb.0.get_mut("arn").expect("there");
+    let group = nlb.0.get_mut("arn").expect("it exists");
     assert!(group.keeps_connections("i-1"));
     group.set_health("i-1", false);
-    assert!(!group.keeps_connections("i-1"), "also while it drains");
+    assert!(!group.keeps_connections("i-1"), "a draining target that turns unhealthy loses its connections");
     assert_eq!(receivers(&nlb, 101), ["i-2"]);
-    let group = nlb.0.get_mut("arn").expect("there");
+    let group = nlb.0.get_mut("arn").expect("it exists");
     group.cuts_unhealthy = false;
     assert!(group.keeps_connections("i-1"));
     nlb.pass_time(at(400));
-    let group = nlb.0.get_mut("arn").expect("there");
+    let group = nlb.0.get_mut("arn").expect("it exists");
     assert_eq!((group.targets.len(), group.keeps_connections("i-1")), (1, true));
     group.cuts_drained = true;
     assert!(!group.keeps_connections("i-1"));
@@ -68,7 +68,7 @@ fn connections_outlive_an_nlbs_delay_and_are_cut_when_the_target_fails_its_check
 #[test]
 fn where_none_is_healthy_all_are_tried() {
     let mut nlb = draining(BalancerKind::Network);
-    let group = nlb.0.get_mut("arn").expect("there");
+    let group = nlb.0.get_mut("arn").expect("it exists");
     group.register("i-3", None, at(101));
     group.set_health("i-2", false);
     assert_eq!(receivers(&nlb, 102), ["i-2", "i-3"]);

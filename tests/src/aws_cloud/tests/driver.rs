@@ -1,4 +1,4 @@
-//! The agents' driver on this model, in states that few machines are ever in. The clock is moved by the tests.
+//! Tests the agent's AWS driver against the model in rare instance states. The tests advance the clock themselves.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::aws_cloud::{Cloud, Group, MetadataFault, Server};
 const GROUP: &str = "viewers";
 const EPOCH: UnixMillis = UnixMillis(1_790_000_000_000);
 
-/// Everything that AWS does by itself has ended.
+/// Long enough for all of AWS's automatic transitions to finish.
 const A_WHILE: Duration = Duration::from_secs(400);
 
-/// Protected from scale-in; a hook of the fleet's holds what ends.
+/// Returns a group with scale-in protection and the fleet's termination hook.
 fn group(desired: u32) -> Group {
     Group {
         hooks: vec![Hook::new("mtxfleet-end", Transition::Terminating)],
@@ -29,7 +29,7 @@ fn group(desired: u32) -> Group {
     }
 }
 
-/// The agent of the group's first machine.
+/// The model, and the driver as it runs on the group's first instance.
 struct Side {
     server: Server,
     aws: Aws,
@@ -44,7 +44,7 @@ impl Side {
     }
 
     async fn on(mut cloud: Cloud) -> Self {
-        // Has a TLS provider installed, without which no client is made.
+        // This installs the TLS provider that every HTTP client needs.
         _ = crate::lab::agent::client();
         cloud.pass(A_WHILE);
         let id = cloud.groups[GROUP].instances[0].id.clone();
@@ -54,7 +54,7 @@ impl Side {
         let endpoints = endpoints.resolve().expect("all on this machine");
         let metadata = Metadata::new(&endpoints).expect("a client");
         let settings = AwsSettings {
-            machine: Machine::ask(&metadata).await.expect("it knows itself"),
+            machine: Machine::ask(&metadata).await.expect("the instance's identity"),
             endpoints,
             cluster: "lab".parse().expect("valid"),
             role: Role::Distribution,
@@ -73,7 +73,7 @@ impl Side {
     }
 
     async fn outlook(&self) -> Outlook {
-        Outlook::ask(self.aws.metadata()).await.expect("it is said")
+        Outlook::ask(self.aws.metadata()).await.expect("the lifecycle state")
     }
 
     async fn listed(&self) -> Vec<(InstanceId, InstanceState)> {
@@ -113,13 +113,13 @@ async fn a_recommendation_names_no_time_maintenance_does_and_the_group_then_ends
     let side = Side::of(Group { spot: true, ..group(1) }).await;
     assert_eq!(side.outlook().await.farewell(None), None);
     side.server.cloud().recommend_rebalance(side.id.as_str());
-    let farewell = side.outlook().await.farewell(None).expect("it has to go");
+    let farewell = side.outlook().await.farewell(None).expect("a termination notice");
     assert_eq!((farewell.by, farewell.by_group), (None, false));
 
     let within = Duration::from_secs(600);
     side.server.cloud().plan_maintenance(side.id.as_str(), within);
     let begins = Some(UnixMillis(EPOCH.0 + (A_WHILE + within).as_millis() as u64));
-    let farewell = side.outlook().await.farewell(None).expect("it has to go");
+    let farewell = side.outlook().await.farewell(None).expect("a termination notice");
     assert_eq!((farewell.by, farewell.by_group), (begins, false));
     side.pass(Duration::from_secs(1));
     assert!(side.outlook().await.farewell(None).is_some_and(|farewell| farewell.by_group));
@@ -134,13 +134,13 @@ async fn a_machine_in_standby_is_not_ended_and_is_in_service_again_after_it() {
         .server
         .cloud()
         .in_group(GROUP, |group, around| group.set_aside(&ids, Stage::EnteringStandby, false, around));
-    aside.expect("there").expect("it was in service");
+    aside.expect("it exists").expect("it was in service");
     side.pass(A_WHILE);
     assert!(side.outlook().await.is_in_standby);
     assert!(side.listed().await.contains(&(side.id.clone(), InstanceState::Ending)), "the group does not count it");
     assert!(matches!(side.end(&side.id).await, Err(CloudError::Refused(why)) if why.contains("standby")));
     let back = side.server.cloud().in_group(GROUP, |group, around| group.exit_standby(&ids, around));
-    back.expect("there").expect("it was in standby");
+    back.expect("it exists").expect("it was in standby");
     side.pass(A_WHILE);
     assert!(!side.outlook().await.is_in_standby);
     assert!(side.listed().await.contains(&(side.id.clone(), InstanceState::InService)));
@@ -158,11 +158,11 @@ async fn an_application_load_balancer_sends_nobody_after_it_was_told_and_a_netwo
     assert_eq!(lags, [("hls", false), ("rtsp", true)]);
     for group in &groups {
         assert_eq!(side.aws.place(group).await, Ok(Registration::Registered));
-        side.aws.deregister(group).await.expect("heard");
+        side.aws.deregister(group).await.expect("deregistered");
         assert_eq!(side.aws.place(group).await, Ok(Registration::Draining));
         side.pass(A_WHILE);
         assert_eq!(side.aws.place(group).await, Ok(Registration::Absent));
-        side.aws.register(group).await.expect("heard");
+        side.aws.register(group).await.expect("registered");
         assert_eq!(side.aws.place(group).await, Ok(Registration::Registered));
     }
 }
@@ -183,7 +183,7 @@ async fn a_dead_machine_is_gone_soon_after_its_orchestrator_had_it_ended() {
     let dead = all.find(|id| *id != side.id).expect("two are there");
     assert_eq!(side.end(&dead).await, Ok(CloudAnswer::Done));
     side.pass(Duration::from_secs(15));
-    assert_eq!(side.state(&dead).as_deref(), Some("Terminating:Wait"), "nobody answers for it");
+    assert_eq!(side.state(&dead).as_deref(), Some("Terminating:Wait"), "the dead instance cannot complete its own hook");
     let gone = async {
         let mut seconds = 0;
         while side.state(&dead).is_some() {
@@ -193,8 +193,8 @@ async fn a_dead_machine_is_gone_soon_after_its_orchestrator_had_it_ended() {
         }
         seconds
     };
-    let seconds = tokio::time::timeout(Duration::from_secs(20), gone).await.expect("it goes");
-    assert!(seconds < 3_000, "its hook ran out");
+    let seconds = tokio::time::timeout(Duration::from_secs(20), gone).await.expect("the instance is removed in time");
+    assert!(seconds < 3_000, "the hook timed out instead of being completed");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The balancer that forwards.
+//! Tests the modelled load balancer with real TCP connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::aws_cloud::targets::{BalancerKind, TargetGroup};
 use crate::aws_cloud::{Cloud, Server};
 use crate::lab::wait::{PATIENCE, wait_for};
 
-/// `i-1` alone has a machine.
+/// Maps only `i-1` to an address.
 struct One(SocketAddr);
 
 impl Addresses for One {
@@ -26,7 +26,7 @@ impl Addresses for One {
 async fn connections_reach_a_healthy_target_outlive_its_deregistration_unless_that_is_to_cut_them() {
     let machine = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = machine.local_addr().expect("bound");
-    // It says hello to whoever comes, and holds the line.
+    // The target greets each client and keeps the connection open.
     tokio::spawn(async move {
         let mut held = Vec::new();
         while let Ok((mut stream, _)) = machine.accept().await {
@@ -37,7 +37,7 @@ async fn connections_reach_a_healthy_target_outlive_its_deregistration_unless_th
     let mut cloud = Cloud::new(1, UnixMillis(0));
     let arn = cloud.create_target_group(TargetGroup::new("rtsp", BalancerKind::Network, 8554));
     let now = cloud.now();
-    let registered = cloud.targets.0.get_mut(&arn).expect("there");
+    let registered = cloud.targets.0.get_mut(&arn).expect("it exists");
     ["i-1", "i-2"].iter().for_each(|id| registered.register(id, None, now));
     let server = Arc::new(Server::start(cloud).await.expect("a port"));
     let balancer = Balancer::start(Arc::clone(&server), &arn, Arc::new(One(address))).await.expect("a port");
@@ -49,12 +49,12 @@ async fn connections_reach_a_healthy_target_outlive_its_deregistration_unless_th
         std::io::Result::Ok(stream)
     };
     let mut stream = wait_for("a greeting through the balancer", PATIENCE, greeted).await.expect("healthy soon");
-    server.cloud().targets.0.get_mut(&arn).expect("there").deregister("i-1", None, now);
+    server.cloud().targets.0.get_mut(&arn).expect("it exists").deregister("i-1", None, now);
     server.cloud().pass(Duration::from_secs(400));
     let mut more = [0; 1];
     let silence = tokio::time::timeout(Duration::from_millis(500), stream.read(&mut more)).await;
-    assert!(silence.is_err(), "the connection lives on: {silence:?}");
-    let group = server.cloud().targets.0.get_mut(&arn).expect("there").clone();
+    assert!(silence.is_err(), "the connection must stay open: {silence:?}");
+    let group = server.cloud().targets.0.get_mut(&arn).expect("it exists").clone();
     server.cloud().targets.0.insert(arn.clone(), TargetGroup { cuts_drained: true, ..group });
     let cut = tokio::time::timeout(PATIENCE, stream.read(&mut more)).await.expect("in time");
     assert!(matches!(cut, Ok(0) | Err(_)), "{cut:?}");

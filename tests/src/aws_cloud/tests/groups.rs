@@ -1,4 +1,4 @@
-//! The life of instances, as their group leads it.
+//! Tests the instance lifecycle of the modelled Auto Scaling groups.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::aws_cloud::{Act, Cloud, Group};
 
 const GROUP: &str = "distribution";
 
-/// Everything that AWS does by itself has ended.
+/// Long enough for all of AWS's automatic transitions to finish.
 const A_WHILE: Duration = Duration::from_secs(180);
 
 pub(super) fn cloud(group: Group) -> Cloud {
@@ -22,7 +22,7 @@ pub(super) fn cloud(group: Group) -> Cloud {
     cloud
 }
 
-/// With a hook for both transitions, and protected from scale-in.
+/// Returns a group with launch and termination hooks, and scale-in protection.
 fn hooked(min: u32, max: u32, desired: u32) -> Group {
     let hooks = vec![Hook::new("launch", Transition::Launching), Hook::new("end", Transition::Terminating)];
     Group { hooks, protects_newcomers: true, ..Group::new(GROUP, min, max, desired) }
@@ -38,14 +38,14 @@ fn ids(cloud: &Cloud) -> Vec<String> {
 
 fn complete(cloud: &mut Cloud, hook: &str, id: &str, verdict: Verdict) -> Result<(), Refusal> {
     let done = cloud.in_group(GROUP, |group, around| group.answer_hook(hook, Some(id), None, Some(verdict), around));
-    done.expect("there")
+    done.expect("it exists")
 }
 
 fn end(cloud: &mut Cloud, id: &str, decrement: bool) -> Result<usize, Refusal> {
-    cloud.in_group(GROUP, |group, around| group.end(id, decrement, around)).expect("there")
+    cloud.in_group(GROUP, |group, around| group.end(id, decrement, around)).expect("it exists")
 }
 
-/// All that are desired serve.
+/// Returns a cloud in which all of the group's desired instances are in service.
 fn in_service(group: Group) -> Cloud {
     let mut cloud = cloud(group);
     cloud.pass(A_WHILE);
@@ -70,7 +70,7 @@ fn a_machine_serves_only_after_its_launch_was_completed_and_balancers_follow_tha
     cloud.pass(cloud.pace.boot);
     assert_eq!(cloud.take_acts(), [Act::Start { group: GROUP.into(), instance: id.clone() }]);
     assert_eq!(states(&cloud), ["Pending:Wait"]);
-    assert!(complete(&mut cloud, "launch", &id, Verdict::Continue).is_err(), "shown is not yet open");
+    assert!(complete(&mut cloud, "launch", &id, Verdict::Continue).is_err(), "the hook is listed but does not accept calls yet");
     cloud.pass(A_WHILE);
     assert_eq!(states(&cloud), ["Pending:Wait"]);
     assert!(cloud.targets.0[&target_group].targets.is_empty());
@@ -98,7 +98,7 @@ fn a_launch_that_is_abandoned_or_not_answered_in_time_is_replaced_and_never_serv
             cloud.pass(Duration::from_secs(3600));
         }
         cloud.pass(A_WHILE);
-        assert_eq!(states(&cloud), ["Pending:Wait"], "its successor");
+        assert_eq!(states(&cloud), ["Pending:Wait"], "a replacement was launched");
         assert_ne!(ids(&cloud), std::slice::from_ref(&id));
         assert!(cloud.take_acts().contains(&Act::Stop { group: GROUP.into(), instance: id }));
     }
@@ -115,14 +115,14 @@ fn an_end_is_told_at_once_lasts_the_deregistration_delay_and_is_accepted_only_th
     complete(&mut cloud, "launch", &id, Verdict::Continue).expect("it waits");
     cloud.pass(A_WHILE);
 
-    end(&mut cloud, &id, true).expect("above the least");
+    end(&mut cloud, &id, true).expect("above the minimum size");
     assert_eq!(cloud.groups[GROUP].instances[0].target_lifecycle_state(None), "Terminated");
     cloud.pass(delay - Duration::from_secs(1));
     assert_eq!(states(&cloud), ["Terminating"]);
     assert!(complete(&mut cloud, "end", &id, Verdict::Continue).is_err());
     cloud.pass(Duration::from_secs(1));
     assert_eq!(states(&cloud), ["Terminating:Wait"]);
-    assert!(complete(&mut cloud, "end", &id, Verdict::Continue).is_err(), "shown is not yet open");
+    assert!(complete(&mut cloud, "end", &id, Verdict::Continue).is_err(), "the hook is listed but does not accept calls yet");
     cloud.pass(cloud.pace.hook_opens);
     assert!(cloud.runs(&id));
     complete(&mut cloud, "end", &id, Verdict::Continue).expect("now");
@@ -137,28 +137,28 @@ fn heartbeats_hold_a_machine_and_for_no_longer_than_a_hundred_timeouts() {
     let mut cloud = in_service(hooked(0, 1, 1));
     cloud.in_group(GROUP, |group, _| group.hooks[1].heartbeat_timeout = Duration::from_secs(60));
     let id = ids(&cloud).remove(0);
-    end(&mut cloud, &id, true).expect("above the least");
+    end(&mut cloud, &id, true).expect("above the minimum size");
     cloud.pass(Duration::from_secs(10));
     let mut beats = 0;
     while cloud
         .in_group(GROUP, |group, around| group.answer_hook("end", Some(&id), None, None, around))
-        .expect("there")
+        .expect("it exists")
         .is_ok()
     {
         cloud.pass(Duration::from_secs(50));
         beats += 1;
     }
-    assert_eq!(beats, 6000 / 50, "until the whole wait has ended");
+    assert_eq!(beats, 6000 / 50, "heartbeats are accepted until the global timeout");
 }
 
 #[test]
 fn one_that_ends_without_decrement_is_replaced_at_once_and_with_it_refused_at_the_least() {
     let mut cloud = in_service(hooked(2, 4, 2));
     let first = ids(&cloud).remove(0);
-    let refused = end(&mut cloud, &first, true).expect_err("two are the least");
+    let refused = end(&mut cloud, &first, true).expect_err("the minimum size is two");
     assert!(refused.message.starts_with("Currently, desiredSize equals minSize (2)."), "{refused:?}");
-    end(&mut cloud, &first, false).expect("another comes");
-    end(&mut cloud, &first, false).expect("again is fine");
+    end(&mut cloud, &first, false).expect("a replacement is launched");
+    end(&mut cloud, &first, false).expect("a repeated call is accepted");
     cloud.pass(Duration::ZERO);
     assert_eq!(states(&cloud), ["Terminating", "InService", "Pending"]);
     let gone = end(&mut cloud, "i-0", false).expect_err("unknown");
@@ -172,7 +172,7 @@ fn whether_a_second_end_lowers_the_number_again_is_a_switch() {
         cloud.unsettled.second_end_decrements_again = again;
         let first = ids(&cloud).remove(0);
         for _ in 0..2 {
-            end(&mut cloud, &first, true).expect("above the least");
+            end(&mut cloud, &first, true).expect("above the minimum size");
         }
         assert_eq!(cloud.groups[GROUP].desired, desired);
     }
@@ -182,7 +182,7 @@ fn whether_a_second_end_lowers_the_number_again_is_a_switch() {
 fn a_lower_number_ends_nobody_who_is_protected_and_anybody_who_is_not_yet() {
     let mut cloud = in_service(hooked(1, 4, 3));
     let set = |cloud: &mut Cloud, desired| {
-        cloud.in_group(GROUP, |group, around| group.set_desired(desired, false, around.now)).expect("there")
+        cloud.in_group(GROUP, |group, around| group.set_desired(desired, false, around.now)).expect("it exists")
     };
     set(&mut cloud, 1).expect("in range");
     cloud.pass(A_WHILE);
@@ -192,7 +192,7 @@ fn a_lower_number_ends_nobody_who_is_protected_and_anybody_who_is_not_yet() {
     assert_eq!(states(&cloud)[3], "Pending:Wait");
     set(&mut cloud, 3).expect("in range");
     cloud.pass(Duration::ZERO);
-    assert_eq!(states(&cloud)[3], "Terminating", "protection begins with the service");
+    assert_eq!(states(&cloud)[3], "Terminating", "protection starts only once an instance is in service");
     let refused = set(&mut cloud, 5).expect_err("too many");
     assert_eq!(refused.message, "New SetDesiredCapacity value 5 is above max value 4 for the AutoScalingGroup.");
 }
@@ -203,7 +203,7 @@ fn a_spot_machine_is_taken_after_its_notice_also_in_the_middle_of_a_hook() {
         let mut cloud = in_service(Group { spot: true, ..hooked(0, 2, 1) });
         let id = ids(&cloud).remove(0);
         if ends {
-            end(&mut cloud, &id, true).expect("above the least");
+            end(&mut cloud, &id, true).expect("above the minimum size");
         }
         cloud.interrupt(&id);
         cloud.pass(cloud.pace.notice - Duration::from_secs(1));
@@ -211,7 +211,7 @@ fn a_spot_machine_is_taken_after_its_notice_also_in_the_middle_of_a_hook() {
         cloud.pass(Duration::from_secs(1));
         assert_eq!(cloud.take_acts().first(), Some(&Act::Stop { group: GROUP.into(), instance: id.clone() }));
         let believed = if ends { vec![] } else { vec!["InService".to_owned()] };
-        assert_eq!(states(&cloud), believed, "a group that did not end it believes in it for a while");
+        assert_eq!(states(&cloud), believed, "the group notices the loss late unless it was terminating the instance");
         cloud.pass(A_WHILE);
         assert_eq!(states(&cloud), if ends { vec![] } else { vec!["Pending:Wait".to_owned()] });
     }
@@ -223,7 +223,7 @@ fn a_group_that_rebalances_capacity_ends_a_warned_machine_when_another_serves() 
     let old = ids(&cloud).remove(0);
     cloud.recommend_rebalance(&old);
     cloud.pass(A_WHILE);
-    assert_eq!(states(&cloud), ["InService", "Pending:Wait"], "one more than the most");
+    assert_eq!(states(&cloud), ["InService", "Pending:Wait"], "the group temporarily exceeds its maximum");
     let new = ids(&cloud).remove(1);
     complete(&mut cloud, "launch", &new, Verdict::Continue).expect("it waits");
     cloud.pass(A_WHILE);
@@ -239,7 +239,7 @@ fn uneven_zones_cost_a_machine_that_nobody_chose_unless_that_is_suspended() {
         let of_b: Vec<String> =
             cloud.groups[GROUP].instances.iter().filter(|it| it.zone == "b").map(|it| it.id.clone()).collect();
         for id in &of_b {
-            end(&mut cloud, id, true).expect("above the least");
+            end(&mut cloud, id, true).expect("above the minimum size");
         }
         cloud.pass(Duration::ZERO);
         assert_eq!(cloud.groups[GROUP].counted().count(), if suspended { 2 } else { 3 });
@@ -270,9 +270,9 @@ fn a_warm_machine_meets_the_launch_hook_on_its_way_in_and_on_its_way_out_of_the_
     let acts = |cloud: &mut Cloud| cloud.take_acts().into_iter().filter(|act| format!("{act:?}").contains(&id)).count();
     assert_eq!(acts(&mut cloud), 3, "launched, started, paused");
 
-    cloud.in_group(GROUP, |group, around| group.set_desired(1, false, around.now)).expect("there").expect("in range");
+    cloud.in_group(GROUP, |group, around| group.set_desired(1, false, around.now)).expect("it exists").expect("in range");
     cloud.pass(A_WHILE);
-    assert_eq!(states(&cloud), ["Pending:Wait", "Warmed:Pending:Wait"], "and another takes its place");
+    assert_eq!(states(&cloud), ["Pending:Wait", "Warmed:Pending:Wait"], "a new instance refills the pool");
     assert_eq!(acts(&mut cloud), 1, "started again");
     complete(&mut cloud, "launch", &id, Verdict::Continue).expect("it waits again");
     cloud.pass(A_WHILE);
@@ -284,7 +284,7 @@ fn an_abandoned_end_leaves_the_machine_running_where_the_group_retains() {
     let mut cloud = in_service(Group { retains: true, ..hooked(0, 1, 1) });
     let id = ids(&cloud).remove(0);
     for _ in 0..2 {
-        end(&mut cloud, &id, true).expect("above the least, or ended before");
+        end(&mut cloud, &id, true).expect("above the minimum size, or already terminating");
         cloud.pass(Duration::from_secs(10));
         complete(&mut cloud, "end", &id, Verdict::Abandon).expect("it waits");
         cloud.pass(A_WHILE);
@@ -308,7 +308,7 @@ fn a_machine_that_shuts_itself_down_or_fails_its_checks_is_replaced() {
     assert_eq!(
         states(&cloud),
         ["Terminating:Wait", "Pending:Wait", "Pending:Wait"],
-        "with a hook where one can answer"
+        "only the running instance goes through the termination hook"
     );
 }
 
@@ -320,13 +320,13 @@ fn standby_is_left_out_of_the_number_or_replaced_and_comes_back() {
         let ids = std::slice::from_ref(id);
         cloud.in_group(GROUP, |group, around| group.set_aside(ids, Stage::EnteringStandby, decrement, around))
     };
-    aside(&mut cloud, &both[0], true).expect("there").expect("in service");
+    aside(&mut cloud, &both[0], true).expect("it exists").expect("in service");
     cloud.pass(A_WHILE);
     assert_eq!(states(&cloud), ["Standby", "InService"]);
-    aside(&mut cloud, &both[1], false).expect("there").expect("in service");
+    aside(&mut cloud, &both[1], false).expect("it exists").expect("in service");
     cloud.pass(A_WHILE);
     assert_eq!(states(&cloud), ["Standby", "Standby", "Pending:Wait"]);
-    cloud.in_group(GROUP, |group, around| group.exit_standby(&both[..1], around)).expect("there").expect("in standby");
+    cloud.in_group(GROUP, |group, around| group.exit_standby(&both[..1], around)).expect("it exists").expect("in standby");
     cloud.pass(A_WHILE);
     assert_eq!((states(&cloud)[0].as_str(), cloud.groups[GROUP].desired), ("InService", 2));
 }

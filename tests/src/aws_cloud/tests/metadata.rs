@@ -1,4 +1,4 @@
-//! The metadata service, version 2.
+//! Tests the modelled instance metadata service (IMDSv2).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,7 +65,7 @@ fn an_instance_learns_who_it_is_and_what_becomes_of_it() {
     cloud.interrupt(&id);
     cloud.metadata.hides_tags = true;
     assert_eq!(get(&mut cloud, "tags/instance/aws:autoscaling:groupName"), None);
-    // 1,790,000,000 s, 60 s until now, and the notice of 120 s.
+    // The epoch of 1,790,000,000 s, plus 60 s of simulated time, plus the notice period of 120 s.
     let notice = r#"{"action":"terminate","time":"2026-09-21T14:16:20Z"}"#;
     assert_eq!(get(&mut cloud, "spot/instance-action").as_deref(), Some(notice));
 }

@@ -1,4 +1,4 @@
-//! Whatever is done to a group in whatever order, these hold.
+//! Checks invariants of the modelled Auto Scaling group under random sequences of operations.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,7 +38,7 @@ fn a_cloud(random: &mut Random) -> Cloud {
     cloud
 }
 
-/// One thing that somebody does; most are refused at times.
+/// Applies one random operation, which the model may reject, and advances the clock.
 fn disturb(cloud: &mut Cloud, random: &mut Random) {
     let ids: Vec<String> = cloud.groups[GROUP].instances.iter().map(|instance| instance.id.clone()).collect();
     let Some(id) = ids.get(random.below(ids.len().max(1) as u64) as usize) else { return };
@@ -90,14 +90,14 @@ fn machines_start_before_they_stop_stop_once_and_in_the_end_there_are_as_many_as
             }
             let present = runs.iter().filter(|(_, runs)| **runs);
             for (id, _) in present {
-                assert!(group.instance(id).is_some(), "seed {seed}: {id} runs on, and no group has it");
+                assert!(group.instance(id).is_some(), "seed {seed}: {id} is still running but is not in the group");
             }
         };
         for _ in 0..STEPS {
             disturb(&mut cloud, &mut random);
             follow(&mut cloud);
         }
-        // Everybody answers, and nothing happens any more.
+        // Complete all hooks and let the group settle.
         for _ in 0..20 {
             for id in cloud.groups[GROUP].instances.iter().map(|it| it.id.clone()).collect::<Vec<_>>() {
                 answer(&mut cloud, &id, Verdict::Continue);

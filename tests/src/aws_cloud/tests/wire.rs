@@ -1,4 +1,4 @@
-//! What the services say to callers that are wrong, unlucky or late.
+//! Tests authentication, injected faults and stale listings in the model's HTTP API.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ async fn callers_that_are_not_who_they_say_are_refused() {
     let unsigned = crate::lab::agent::client().post(&server.url).body("Action=DescribeAutoScalingGroups").send().await;
     assert_eq!(unsigned.expect("an answer").status(), 403);
 
-    // An instance's own, until they end, and where its role has the right.
+    // Instance credentials work until they expire, for the actions that the role allows.
     let id = server.cloud().groups["g"].instances[0].id.clone();
     let keys = server.cloud().credentials_of(&id);
     let own = Caller { key_id: keys.key_id, secret: keys.secret, token: Some(keys.token), ..caller.clone() };

@@ -1,4 +1,4 @@
-//! Amazon EC2 Auto Scaling, version 2011-01-01.
+//! The model's handlers for the Amazon EC2 Auto Scaling API, version 2011-01-01.
 
 use super::parameters::Parameters;
 use super::unknown_action;
@@ -163,7 +163,7 @@ impl Cloud {
             .field("CapacityRebalance", group.capacity_rebalance);
     }
 
-    /// Those of warm pools, too.
+    /// Unlike `DescribeAutoScalingGroups`, this call includes warm pool instances.
     fn describe_instances(&self, asked: &Parameters, out: &mut Xml) -> Result<(), Refusal> {
         let ids = asked.list_of("InstanceIds", 50)?;
         let all = self.listed().values().flat_map(|group| group.instances.iter().map(move |it| (group, it)));
@@ -171,7 +171,7 @@ impl Cloud {
         let (page, next) = asked.page(&found, 50)?;
         out.members("AutoScalingInstances", page, |out, (group, instance)| {
             out.field("AutoScalingGroupName", &group.name);
-            // In capitals here, and not in the list of groups.
+            // AWS reports health in uppercase here, but not in `DescribeAutoScalingGroups`.
             describe_instance(instance, if instance.healthy { "HEALTHY" } else { "UNHEALTHY" }, out);
         })
         .maybe("NextToken", next);
@@ -193,7 +193,7 @@ impl Cloud {
         Ok(())
     }
 
-    /// The newest first.
+    /// Lists the newest activities first.
     fn describe_activities(&self, asked: &Parameters, out: &mut Xml) -> Result<(), Refusal> {
         let name = asked.optional("AutoScalingGroupName");
         let groups = self.groups.values().filter(|group| name.is_none_or(|name| name == group.name));

@@ -1,4 +1,4 @@
-//! Elastic Load Balancing, version 2015-12-01: target groups.
+//! The model's handlers for the target group calls of the Elastic Load Balancing API, version 2015-12-01.
 
 use super::parameters::Parameters;
 use super::unknown_action;
@@ -7,7 +7,7 @@ use crate::aws_cloud::cloud::Cloud;
 use crate::aws_cloud::refusal::Refusal;
 use crate::aws_cloud::targets::{BalancerKind, Target, TargetGroup};
 
-/// A target as callers name it: the port is left out where it is the group's own.
+/// A target as given in a request: an instance ID, and a port unless it is the group's default.
 type Named = (String, Option<u16>);
 
 impl Cloud {
@@ -32,7 +32,7 @@ impl Cloud {
             "DeregisterTargets" => {
                 let now = self.now();
                 let group = self.target_group(asked)?;
-                // Without a port it is the group's own that is meant.
+                // A missing port means the group's default port.
                 let own = group.port;
                 named(asked).iter().for_each(|(id, port)| group.deregister(id, Some(port.unwrap_or(own)), now));
                 Ok(())
@@ -76,7 +76,8 @@ impl Cloud {
         self.targets.0.get_mut(arn).ok_or_else(unknown)
     }
 
-    /// Without names all that are registered; with names these, also when they are not.
+    /// Reports the requested targets, even if they are not registered. If none are requested, reports all registered
+    /// targets.
     fn target_health(&mut self, asked: &Parameters, out: &mut Xml) -> Result<(), Refusal> {
         let group = self.target_group(asked)?;
         let wanted = match named(asked) {

@@ -1,4 +1,4 @@
-//! A call's form fields.
+//! Parses and validates the form fields of an AWS Query request.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::aws_cloud::refusal::{Refusal, refuse};
 pub(super) struct Parameters(BTreeMap<String, String>);
 
 impl Parameters {
-    /// From URL and body: both are allowed.
+    /// Reads fields from both the query string and the body.
     pub(super) fn parse(query: &str, body: &[u8]) -> Self {
         let fields = url::form_urlencoded::parse(query.as_bytes()).chain(url::form_urlencoded::parse(body));
         Self(fields.map(|(name, value)| (name.into_owned(), value.into_owned())).collect())
@@ -37,7 +37,7 @@ impl Parameters {
         let Some(text) = self.optional(name) else { return Ok(None) };
         match text.parse() {
             Ok(number) => Ok(Some(number)),
-            Err(_) => Err(Refusal::new(400, "MalformedInput", format!("{text} is no number for {name}"))),
+            Err(_) => Err(Refusal::new(400, "MalformedInput", format!("{name} must be a number, but is {text}"))),
         }
     }
 
@@ -46,7 +46,7 @@ impl Parameters {
             None => Ok(None),
             Some("true") => Ok(Some(true)),
             Some("false") => Ok(Some(false)),
-            Some(other) => Err(Refusal::new(400, "MalformedInput", format!("{other} is not true or false for {name}"))),
+            Some(other) => Err(Refusal::new(400, "MalformedInput", format!("{name} must be true or false, but is {other}"))),
         }
     }
 
@@ -55,13 +55,13 @@ impl Parameters {
         Ok(self.flag(name)? == Some(true))
     }
 
-    /// `NAME.member.1`, `NAME.member.2` and so on.
+    /// Reads the list `NAME.member.1`, `NAME.member.2` and so on.
     pub(super) fn list(&self, name: &str) -> Vec<String> {
         let nth = |number: usize| self.0.get(&format!("{name}.member.{number}")).cloned();
         (1..).map_while(nth).collect()
     }
 
-    /// As [`Self::list`], refused where there are more than AWS takes.
+    /// Like [`Self::list`], but rejects a list with more than `max` entries.
     pub(super) fn list_of(&self, name: &str, most: usize) -> Result<Vec<String>, Refusal> {
         let list = self.list(name);
         if list.len() > most {
@@ -73,7 +73,7 @@ impl Parameters {
         Ok(list)
     }
 
-    /// A list of structures: the same with `FIELD` after the number.
+    /// Reads a list of structures, each of which must have the key `NAME.member.N.FIELD`.
     pub(super) fn structures(&self, name: &str, field: &str) -> Vec<Structure<'_>> {
         let nth = |number: usize| {
             let prefix = format!("{name}.member.{number}.");
@@ -82,7 +82,7 @@ impl Parameters {
         (1..).map_while(nth).collect()
     }
 
-    /// A page of `all`, and the token of the next one.
+    /// Returns the requested page of `all` and the token of the next page.
     pub(super) fn page<'a, T>(&self, all: &'a [T], usual: usize) -> Result<(&'a [T], Option<String>), Refusal> {
         let size = self.number("MaxRecords")?.unwrap_or(usual as i64);
         if !(1..=100).contains(&size) {
@@ -98,7 +98,7 @@ impl Parameters {
     }
 }
 
-/// One of a list of structures.
+/// One entry in a list of structures.
 #[derive(Debug)]
 pub(super) struct Structure<'a> {
     of: &'a Parameters,

@@ -1,4 +1,4 @@
-//! The little XML that answers need.
+//! A minimal XML writer for the responses of the AWS model.
 
 use std::fmt::{Display, Write as _};
 
@@ -6,14 +6,14 @@ use std::fmt::{Display, Write as _};
 pub(super) struct Xml(String);
 
 impl Xml {
-    /// `<NAME>value</NAME>`.
+    /// Writes `<NAME>value</NAME>`.
     pub(super) fn field(&mut self, name: &str, value: impl Display) -> &mut Self {
         let value = value.to_string().replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
         _ = write!(self.0, "<{name}>{value}</{name}>");
         self
     }
 
-    /// Left out where there is none.
+    /// Writes the element only if there is a value.
     pub(super) fn maybe(&mut self, name: &str, value: Option<impl Display>) -> &mut Self {
         if let Some(value) = value {
             self.field(name, value);
@@ -28,7 +28,7 @@ impl Xml {
         self
     }
 
-    /// A list of structures.
+    /// Writes a list of structures.
     pub(super) fn members<T>(
         &mut self,
         name: &str,
@@ -42,7 +42,7 @@ impl Xml {
         })
     }
 
-    /// A list of texts.
+    /// Writes a list of strings.
     pub(super) fn texts(&mut self, name: &str, items: impl IntoIterator<Item = impl Display>) -> &mut Self {
         self.inside(name, |list| {
             for item in items {

@@ -1,4 +1,4 @@
-//! One machine: a media server and an agent, which a service manager starts again.
+//! One simulated EC2 machine. It runs a media server and an agent, and restarts the agent as a service manager would.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use crate::lab::process::{Process, Recipe};
 
 #[derive(Debug)]
 pub(super) struct Machine {
-    /// Its name.
+    /// The name of the slot that the machine occupies.
     pub(super) slot: String,
     pub(super) api: Api,
     pub(super) at: Listeners,
@@ -22,7 +22,8 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// Its agent knows the metadata service, and where AWS is. Its disk may be there from an earlier boot.
+    /// Starts the agent, configured with the model's metadata and API endpoints. The state directory may remain from an
+    /// earlier boot.
     pub(super) fn boot(slot: &Slot, image: &Image, instance: &str, metadata: &str, services: &str) -> Result<Self> {
         let dir = image.dir.join(instance);
         std::fs::create_dir_all(&dir)?;
@@ -34,14 +35,14 @@ impl Machine {
             );
         std::fs::write(&config, text).with_context(|| config.display().to_string())?;
         let recipe = Recipe::new(instance, &image.agent).args(["agent", "--config", &config.display().to_string()]);
-        // Whoever forgets an address asks nobody.
+        // This guard stops the agent from contacting the real AWS if an endpoint is missing from its configuration.
         let agent = recipe.env("MTXFLEET_ASKS_THIS_MACHINE_ONLY", "true").start(&image.logs)?;
         let api =
             Api { node: NodeId::new(instance)?, url: format!("http://{}", slot.http), token: image.token.clone() };
         Ok(Self { slot: slot.name.clone(), api, at: slot.at, dir, agent, server: None })
     }
 
-    /// Unless it runs.
+    /// Starts the media server unless it is already running.
     pub(super) fn start_server(&mut self, image: &Image) -> Result<()> {
         if self.server.is_none() {
             let (node, role) = (&self.api.node, Role::Distribution);
@@ -55,14 +56,15 @@ impl Machine {
         self.agent.signal(libc::SIGKILL);
     }
 
-    /// One that cannot be started is tried again at the next look.
+    /// Restarts the agent if it has exited. A failed restart is retried at the next poll.
     pub(super) fn restart_what_ended(&mut self) {
         if self.agent.ended().is_some() {
             _ = self.agent.restart();
         }
     }
 
-    /// At once, as a machine that is gone. Its disk says how its drain ended: an agent that was killed last cannot.
+    /// Kills both processes immediately. Returns the drain record from the state file, because the agent can no longer
+    /// be asked.
     pub(super) fn power_off(mut self) -> Option<DrainRecord> {
         if let Some(server) = &mut self.server {
             server.process.kill();

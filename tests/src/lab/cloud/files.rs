@@ -1,4 +1,4 @@
-//! What a lab's cloud and its nodes are configured with.
+//! Generates the configuration files of the local cloud and of the agents that it launches.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -8,13 +8,13 @@ use mtxfleet_wire::Role;
 
 use super::{CloudSettings, DISK, Fields, Shared, Slot, agent_config};
 
-/// Lines of `[cloud]` for `mtxfleet local-cloud` itself.
+/// Returns the `[cloud]` lines for the `local` driver.
 pub(super) fn local(at: SocketAddr) -> String {
     format!("driver = \"local\"\nurl = \"http://{at}\"\n")
 }
 
-/// An operator's commands, as `docs/ref/cloud.md` describes them, for a provider that is reached by HTTP. Gives the lines of
-/// `[cloud]` that name them.
+/// Writes the three scripts of the `exec` driver (see `docs/ref/cloud.md`), which call the local cloud over HTTP.
+/// Returns the `[cloud]` lines that refer to them.
 pub(super) fn commands(dir: &Path, at: SocketAddr) -> Result<String> {
     let mut lines = "driver = \"exec\"\n".to_owned();
     for (name, call) in [("list", LIST), ("grow", GROW), ("end", END)] {
@@ -25,7 +25,7 @@ pub(super) fn commands(dir: &Path, at: SocketAddr) -> Result<String> {
     Ok(lines)
 }
 
-/// What the three have in common: the call's fields from one line of JSON, and the provider's refusals as exit codes.
+/// The shared part of the three scripts. It reads the request from one line of JSON and maps HTTP errors to exit codes.
 const COMMAND: &str = r#"set -eu
 read -r line
 field() { printf %s "$line" | sed -n "s/.*\"$1\":\"\{0,1\}\([^,\"}]*\).*/\1/p"; }
@@ -48,22 +48,22 @@ const GROW: &str = r#"ask -X PUT "$group/desired" -d "{\"desired\":$(field desir
 const END: &str =
     r#"ask -X POST "$group/end" -d "{\"instance\":\"$(field instance)\",\"decrement\":$(field decrement)}""#;
 
-/// `docs/guide/local-cloud.md` describes the file: this begins it.
+/// Returns the start of the local cloud's configuration file (see `docs/guide/local-cloud.md`).
 pub(super) fn cloud_config(at: SocketAddr, dir: &Path) -> String {
     format!("listen = \"{at}\"\ndir = \"{}/nodes\"\n", dir.display())
 }
 
-/// Of the agents' configuration, beside the cloud's.
+/// Returns the file name of the agent configuration template, which is stored next to the cloud's configuration.
 pub(super) fn template_name(role: Role) -> String {
     format!("{role}.toml.in")
 }
 
-/// A file that an agent's start looks for, and takes.
+/// Returns the path of a marker file. The next instance that finds it deletes it and does not start its agent.
 pub(super) fn mute(dir: &Path, role: Role) -> PathBuf {
     dir.join(format!("mute-{role}"))
 }
 
-/// A `[[group]]`, and where its instances can live.
+/// Returns a `[[group]]` table with its slots.
 pub(super) fn group(settings: &CloudSettings, shared: &Shared, slots: &[Slot], dir: &Path) -> String {
     let CloudSettings { role, max, restart, nodes, .. } = settings;
     let min = settings.group_min.unwrap_or(settings.min);
@@ -116,7 +116,7 @@ restart = {restart}
     text
 }
 
-/// The agents' configuration with placeholders for what differs between instances.
+/// Returns the agent configuration, with placeholders for the values that differ between instances.
 pub(super) fn agent_template(settings: &CloudSettings, shared: &Shared, seeds: &[SocketAddr], driver: &str) -> String {
     let text = |name: &str| format!("{{{name}}}");
     let seeds: Vec<String> = seeds.iter().map(|seed| format!("\"{seed}\"")).collect();

@@ -1,4 +1,4 @@
-//! The nodes that live on the cloud's instances, as the fleet itself sees them.
+//! Finds and waits for the nodes that the local cloud has launched, using the fleet's own membership list.
 
 use std::time::Duration;
 
@@ -10,56 +10,56 @@ use super::super::process;
 use super::super::wait::wait_for;
 use super::{CloudGroup, Lab};
 
-/// A node that the cloud started, as the fleet sees it.
+/// A node launched by the local cloud, as the fleet reports it.
 #[derive(Debug, Clone)]
 pub struct CloudNode {
     pub id: NodeId,
     pub instance: InstanceId,
     pub state: NodeState,
-    /// `host:port` of its RTSP server.
+    /// The `host:port` of the node's RTSP server.
     pub rtsp: String,
     pub api: Api,
 }
 
 impl Lab {
-    /// The cloud's group, in a lab that was built with one; the first, where it was built with two.
+    /// Returns the first group of the local cloud.
     ///
     /// # Errors
-    /// When it was not.
+    /// Fails if the test cluster was built without a cloud.
     pub fn cloud(&self) -> Result<&CloudGroup> {
-        self.groups.first().context("this lab has no cloud; build it with Builder::cloud")
+        self.groups.first().context("this test cluster has no cloud; build it with Builder::cloud")
     }
 
-    /// Some agent of the fleet that answers.
+    /// Returns the API of any running agent.
     ///
     /// # Errors
-    /// When none does.
+    /// Fails if no agent responds.
     pub async fn any_agent(&self) -> Result<Api> {
         if let Some(node) = self.nodes.first() {
             return Ok(node.agent.api.clone());
         }
         for url in self.groups.iter().flat_map(CloudGroup::agent_urls) {
-            // Who lives there is not known yet.
+            // The ID of the node in this slot is not known until it responds.
             let api = Api { node: NodeId::new("unknown")?, url, token: self.token.clone() };
             if let Ok(member) = api.member().await {
                 return Ok(Api { node: member.node, ..api });
             }
         }
-        anyhow::bail!("no agent answers")
+        anyhow::bail!("no agent responds")
     }
 
-    /// [`Lab::nodes_of`] the first group.
+    /// Calls [`TestCluster::nodes_of`] for the first group.
     ///
     /// # Errors
-    /// When no agent answers.
+    /// Fails if no agent responds.
     pub async fn cloud_nodes(&self) -> Result<Vec<CloudNode>> {
         self.nodes_of(self.cloud()?).await
     }
 
-    /// Nodes that the cloud started in this group and that live, as another node sees them.
+    /// Returns the live nodes that the cloud launched in this group, as one of the agents sees them.
     ///
     /// # Errors
-    /// When no agent answers.
+    /// Fails if no agent responds.
     pub async fn nodes_of(&self, cloud: &CloudGroup) -> Result<Vec<CloudNode>> {
         let fleet = self.any_agent().await?.fleet().await?;
         let node = |member: mtxfleet_wire::MemberView| {
@@ -75,18 +75,18 @@ impl Lab {
         Ok(fleet.members.into_iter().filter_map(node).collect())
     }
 
-    /// [`Lab::wait_nodes_of`] the first group.
+    /// Calls [`TestCluster::wait_nodes_of`] for the first group.
     ///
     /// # Errors
-    /// When they are not in time.
+    /// Fails on timeout.
     pub async fn wait_cloud_nodes(&self, count: usize, bound: Duration) -> Result<Vec<CloudNode>> {
         self.wait_nodes_of(self.cloud()?, count, bound).await
     }
 
-    /// Waits until so many nodes of the group are in service, for HAProxy, too.
+    /// Waits until exactly `count` nodes of the group are in service and HAProxy sees them as up.
     ///
     /// # Errors
-    /// When they are not in time.
+    /// Fails on timeout.
     pub async fn wait_nodes_of(&self, cloud: &CloudGroup, count: usize, bound: Duration) -> Result<Vec<CloudNode>> {
         let what = format!("{count} {} nodes of the cloud in service", cloud.settings.role);
         wait_for(what, bound, async || -> Result<Vec<CloudNode>> {
@@ -104,21 +104,21 @@ impl Lab {
             Ok(active)
         })
         .await
-        .with_context(|| format!("log of the local cloud ends:\n{}", process::tail(&cloud.log)))
+        .with_context(|| format!("last lines of the local cloud's log:\n{}", process::tail(&cloud.log)))
     }
 
-    /// [`Lab::leader_of`] the first group.
+    /// Calls [`TestCluster::leader_of`] for the first group.
     ///
     /// # Errors
-    /// When none does, or an agent does not answer.
+    /// Fails if there is no leader or an agent does not respond.
     pub async fn cloud_leader(&self) -> Result<CloudNode> {
         self.leader_of(self.cloud()?).await
     }
 
-    /// Who leads the group's nodes, as they themselves say.
+    /// Returns the node that the group's own agents name as their orchestrator.
     ///
     /// # Errors
-    /// When none does, or an agent does not answer.
+    /// Fails if there is no leader or an agent does not respond.
     pub async fn leader_of(&self, cloud: &CloudGroup) -> Result<CloudNode> {
         let nodes = self.nodes_of(cloud).await?;
         for node in &nodes {

@@ -38,7 +38,7 @@ fn source_of_an_expression_gets_group_and_query() {
     let (path, source) = config.path("site/cam1", "a=b").unwrap();
     assert_eq!(source.unwrap(), "rtsp://fleet:secret@127.0.0.1:8700/site/cam1?a=b");
     assert_eq!(path.close_after, Duration::from_secs(90));
-    assert_eq!(config.path("door", "").unwrap().0.source, None, "a plain name goes before an expression");
+    assert_eq!(config.path("door", "").unwrap().0.source, None, "an exact name takes precedence over a regular expression");
 }
 
 #[test]

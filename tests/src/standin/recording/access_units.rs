@@ -1,10 +1,10 @@
-//! From RTP payloads to access units (RFC 6184, RFC 7798), and what of them a recording keeps.
+//! Reassembles RTP payloads into access units (RFC 6184, RFC 7798), and tracks the parameter sets for the recording.
 
 use base64::Engine;
 
 use super::super::media::{Codec, Track, aggregated};
 
-/// Larger ones are no video of a camera.
+/// No real camera sends a larger access unit, so larger ones are dropped.
 const LARGEST_UNIT: usize = 16 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,14 +14,14 @@ pub(super) struct AccessUnit {
     pub(super) nals: Vec<Vec<u8>>,
 }
 
-/// Puts packets together. Those of a publisher over TCP come in order and none is missing.
+/// Reassembles access units. It assumes that packets arrive in order and without loss, as they do over TCP.
 #[derive(Debug)]
 pub(super) struct AccessUnits {
     pub(super) is_h265: bool,
     timestamp: u32,
     nals: Vec<Vec<u8>>,
     bytes: usize,
-    /// The last one of `nals` is not complete.
+    /// Whether the last entry of `nals` is still being assembled from fragments.
     in_fragment: bool,
 }
 
@@ -30,9 +30,9 @@ impl AccessUnits {
         Self { is_h265, timestamp: 0, nals: Vec::new(), bytes: 0, in_fragment: false }
     }
 
-    /// The access unit that this packet ends, if it does.
+    /// Adds a packet, and returns an access unit if the packet completes one.
     pub(super) fn push(&mut self, timestamp: u32, marker: bool, payload: &[u8]) -> Option<AccessUnit> {
-        // Some cameras mark no end; a packet of another time then begins the next.
+        // Some cameras never set the marker bit, so a new timestamp also ends the access unit.
         let before = (timestamp != self.timestamp).then(|| self.take()).flatten();
         self.timestamp = timestamp;
         self.bytes += payload.len();
@@ -92,7 +92,7 @@ impl AccessUnits {
     }
 }
 
-/// What a decoder needs before a keyframe: SPS and PPS, for H.265 with a VPS before them. From the SDP, then from the stream.
+/// The current SPS and PPS, plus the VPS for H.265. They come from the SDP and are updated from the stream.
 #[derive(Debug, Default)]
 pub(super) struct ParameterSets {
     sets: Vec<Vec<u8>>,
@@ -114,7 +114,7 @@ impl ParameterSets {
         &self.sets
     }
 
-    /// Takes them out of an access unit, and delimiters with them.
+    /// Removes parameter sets and delimiters from an access unit, and stores the parameter sets.
     pub(super) fn take_from(&mut self, unit: &mut AccessUnit, is_h265: bool) {
         let kind = |nal: &[u8]| if is_h265 { h265_kind(nal) } else { h264_kind(nal) };
         let (sets, delimiter) = if is_h265 { (32..=34, 35) } else { (7..=8, 9) };

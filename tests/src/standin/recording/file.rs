@@ -1,11 +1,13 @@
-//! The files of a recording: one for each segment, as MediaMTX writes them, named `START_STREAM_NUMBER.mp4`, START in
-//! microseconds since 1970.
+//! Reads and writes the segment files of a recording. Each is in MediaMTX's format and is named
+//! `START_STREAM_NUMBER.mp4`, where START is in microseconds since the Unix epoch.
 //!
 //! ```text
-//! ftyp, skip (the header in JSON, for the stand-in itself), moov (with `mtxi`: stream, number, times), then of each part
-//! moof and mdat
+//! ftyp
+//! skip         the header as JSON, used only by the mock server
+//! moov         includes `mtxi`: stream ID, segment number and times
+//! moof, mdat   one pair per part
 //! ```
-//! A file that was cut short by a crash has the parts that came whole.
+//! A file that was truncated by a crash still yields its complete parts.
 
 use std::{
     fs::{self, File},
@@ -23,9 +25,9 @@ use super::mp4::{self, Entry};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Segment {
-    /// When its first access unit came, since 1970.
+    /// When the first access unit arrived, measured from the Unix epoch.
     pub(super) start: Duration,
-    /// Of those with one id, each goes on from the one with the number before.
+    /// Segments with the same stream ID and consecutive numbers are contiguous.
     pub(super) stream: Uuid,
     pub(super) number: u32,
 }
@@ -51,7 +53,7 @@ pub(super) struct Header {
     pub(super) is_h265: bool,
     pub(super) clock_rate: u32,
     pub(super) parameters: Vec<Vec<u8>>,
-    /// Decode time of the first access unit, in ticks.
+    /// The decode time of the first access unit, in ticks.
     #[serde(default)]
     pub(super) begin: i64,
 }
@@ -60,11 +62,11 @@ pub(super) struct Header {
 pub(super) struct Sample {
     pub(super) pts: i64,
     pub(super) keyframe: bool,
-    /// NAL units behind their lengths, as MP4 has them.
+    /// Length-prefixed NAL units, as stored in MP4.
     pub(super) data: Vec<u8>,
 }
 
-/// An access unit with its times in ticks since the stream's first.
+/// An access unit with its times, in ticks since the stream's first access unit.
 #[derive(Debug)]
 pub(super) struct Timed {
     pub(super) unit: AccessUnit,
@@ -89,7 +91,8 @@ impl Writer {
         Ok(Self { file, begin: header.begin, parts: 0 })
     }
 
-    /// One write for all of them. `next` is when the access unit behind them is decoded, once it has come.
+    /// Appends the access units as one part in a single write. `next` is the decode time of the following access unit,
+    /// if known.
     pub(super) fn append(&mut self, units: Vec<Timed>, next: Option<i64>) -> anyhow::Result<()> {
         let Some(first) = units.first().map(|unit| unit.dts) else { return Ok(()) };
         let mut times: Vec<i64> = units.iter().map(|unit| unit.dts).collect();
@@ -111,7 +114,7 @@ impl Writer {
     }
 }
 
-/// Oldest first; none where there is no folder.
+/// Lists the segments, oldest first. A missing directory has no segments.
 pub(super) fn segments(folder: &Path) -> Vec<Segment> {
     let names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
     let mut found: Vec<Segment> = names.filter_map(|name| Segment::of_name(name.to_str()?)).collect();
@@ -135,10 +138,10 @@ pub(super) fn read(folder: &Path, segment: &Segment) -> anyhow::Result<(Header, 
         match &kind {
             b"moof" => part = mp4::entries(body),
             b"mdat" => {
-                let (mut dts, entries) = part.take().context("data without a description")?;
+                let (mut dts, entries) = part.take().context("mdat box without a preceding moof")?;
                 let mut rest = body;
                 for (entry, size) in entries {
-                    let (data, after) = rest.split_at_checked(size).context("data is missing")?;
+                    let (data, after) = rest.split_at_checked(size).context("the mdat box is too short")?;
                     let pts = header.begin + dts + i64::from(entry.pts_offset);
                     samples.push(Sample { pts, keyframe: entry.keyframe, data: data.to_vec() });
                     dts += i64::from(entry.duration);

@@ -1,12 +1,12 @@
-//! A path's rolling recording: what a crash of anything but this server's disk leaves.
+//! Records a path's video to a rolling set of segment files, which survive a crash of the server.
 //!
 //! ```text
 //!  RTP of the first H.264 or H.265 track -> access_units -> parts -> a file for each segment -> playback: /list, /get
 //! ```
 //!
-//! As MediaMTX 1.20.1 does it (`internal/recorder`, `internal/playback`): it begins at a keyframe, each keyframe carries
-//! its parameter sets, a part reaches the disk once it is complete, and one that is not dies with the process. The files
-//! are such as MediaMTX writes, which agents read, and hold video only.
+//! The behaviour follows MediaMTX 1.20.1 (`internal/recorder`, `internal/playback`). A recording starts at a keyframe,
+//! and each keyframe carries its parameter sets. A part is written once it is complete, so a crash loses the current
+//! part. Agents can read the files as they read MediaMTX's, but the files contain only video.
 
 mod access_units;
 mod file;
@@ -24,13 +24,13 @@ use super::media::{Codec, Track};
 use access_units::{AccessUnit, AccessUnits, ParameterSets};
 use file::{Header, Segment, Timed, Writer};
 
-/// Access units of a part that are kept at most, whatever their times say.
+/// The maximum number of access units in a part, regardless of their timestamps.
 const PART_UNITS: usize = 1_000;
 
-/// `record...` of `mediamtx.yml`.
+/// The `record...` settings of `mediamtx.yml`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Settings {
-    /// The folder of `recordPath`, with `%path` in it.
+    /// The directory part of `recordPath`, which contains `%path`.
     pub(super) folder: String,
     pub(super) part: Duration,
     pub(super) segment: Duration,
@@ -38,7 +38,7 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// `None` for a name that would lead out of the folder.
+    /// Returns the recording directory of a path, or `None` if the name would escape the base directory.
     pub(super) fn folder_of(&self, path: &str) -> Option<PathBuf> {
         let leads_out = path.split('/').any(|part| matches!(part, "" | "." | ".."));
         (!leads_out).then(|| PathBuf::from(self.folder.replace("%path", path)))
@@ -50,12 +50,12 @@ impl Settings {
 pub(super) struct Recorder {
     settings: Settings,
     folder: PathBuf,
-    /// Which of the stream's tracks.
+    /// The index of the recorded track.
     pub(super) track: usize,
     clock_rate: u32,
     units: AccessUnits,
     parameters: ParameterSets,
-    /// Its segments belong together.
+    /// The ID shared by all segments of this recording.
     stream: Uuid,
     segments: u32,
     clock: Unwrapped,
@@ -68,13 +68,13 @@ pub(super) struct Recorder {
 #[derive(Debug)]
 struct Recorded {
     unit: AccessUnit,
-    /// In ticks since the stream's first.
+    /// In ticks since the stream's first access unit.
     pts: i64,
     dts: i64,
     arrived: SystemTime,
 }
 
-/// RTP timestamps without the wrap at 32 bits.
+/// Extends 32-bit RTP timestamps to a value that does not wrap.
 #[derive(Debug, Default)]
 struct Unwrapped {
     last: Option<(u32, i64)>,
@@ -88,10 +88,11 @@ impl Unwrapped {
     }
 }
 
-/// Access units that are shown before one that came before them: cameras have up to two such.
+/// The maximum reordering depth in frames. Cameras use at most two B-frames in a row.
 const REORDERED: usize = 2;
 
-/// The latest presentation times, in order. An access unit is decoded when the one is shown that came so many before it.
+/// Derives decode times from presentation times. An access unit's decode time is the presentation time that is
+/// `REORDERED` positions earlier in display order.
 #[derive(Debug, Default)]
 struct Shown {
     times: Vec<i64>,
@@ -113,7 +114,7 @@ impl Shown {
 }
 
 impl Recorder {
-    /// `None` where nothing of the stream can be recorded.
+    /// Creates a recorder, or returns `None` if the stream cannot be recorded.
     pub(super) fn new(settings: &Settings, path: &str, tracks: &[Track]) -> Option<Self> {
         let track = tracks.iter().position(|track| matches!(track.codec, Codec::H264 | Codec::H265))?;
         let of_track = &tracks[track];
@@ -134,7 +135,7 @@ impl Recorder {
         })
     }
 
-    /// Takes the next packet's payload.
+    /// Records the payload of the next RTP packet.
     pub(super) fn write(&mut self, timestamp: u32, marker: bool, payload: &[u8]) {
         if self.failed {
             return;
@@ -152,7 +153,7 @@ impl Recorder {
         let pts = self.clock.at(unit.timestamp);
         let dts = self.shown.decode_time(pts);
         if let Err(error) = self.add(Recorded { unit, pts, dts, arrived: SystemTime::now() }) {
-            // As the real one: reading goes on.
+            // As in MediaMTX, a recording error does not affect readers.
             tracing::error!("recording into {}: {error:#}", self.folder.display());
             self.failed = true;
         }
@@ -196,7 +197,7 @@ impl Recorder {
     }
 }
 
-/// The end of a publisher is the end of its last part.
+/// Writes the last, incomplete part when the publisher disconnects.
 impl Drop for Recorder {
     fn drop(&mut self) {
         if !self.failed {

@@ -1,10 +1,10 @@
-//! Boxes of a fragmented MP4 with one video track (ISO/IEC 14496-12, -15), written by hand, and read again.
+//! Writes and reads the boxes of a fragmented MP4 with one video track (ISO/IEC 14496-12 and 14496-15).
 
 use std::time::Duration;
 
 use super::file::Header;
 
-/// One entry of a fragment.
+/// One sample of a fragment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) duration: u32,
@@ -16,7 +16,7 @@ pub(super) struct Entry {
 const TRACK: u32 = 1;
 const NON_SYNC: u32 = 1 << 16;
 
-/// Every size in it is far below 4 GiB.
+/// Builds a box. Boxes here are far smaller than 4 GiB, so the 32-bit size is enough.
 fn boxed(kind: &[u8; 4], body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = vec![0; 4];
     bytes.extend_from_slice(kind);
@@ -26,7 +26,7 @@ fn boxed(kind: &[u8; 4], body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     bytes
 }
 
-/// With version and flags.
+/// Builds a full box, which has a version and flags.
 fn full(kind: &[u8; 4], version: u8, flags: u32, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     boxed(kind, |out| {
         words(out, &[u32::from(version) << 24 | flags]);
@@ -40,17 +40,19 @@ fn words(out: &mut Vec<u8>, values: &[u32]) {
 
 const UNITY: [u32; 9] = [0x1_0000, 0, 0, 0, 0x1_0000, 0, 0, 0, 0x4000_0000];
 
-/// `ftyp` and `moov`. Width and height stand in the parameter sets only.
+/// Builds `ftyp` and `moov`. The width and height appear only in the parameter sets.
 pub(super) fn description(header: &Header) -> Vec<u8> {
     [file_type(), movie(header, &[])].concat()
 }
 
-/// The same of a segment's file, with what the stand-in wants to find there again.
+/// Builds the start of a segment file. `kept` goes into a `skip` box for the mock server to read back, and `own` is
+/// appended to `moov`.
 pub(super) fn file_header(header: &Header, kept: &[u8], own: &[u8]) -> Vec<u8> {
     [file_type(), boxed(b"skip", |out| out.extend_from_slice(kept)), movie(header, own)].concat()
 }
 
-/// What MediaMTX says of a segment in its `moov` (`internal/recordstore`); `begin` in nanoseconds on the stream's line.
+/// Builds the `mtxi` box that MediaMTX puts in a segment's `moov` (`internal/recordstore`). `begin` is in nanoseconds
+/// on the stream's timeline.
 pub(super) fn segment(stream: &[u8; 16], number: u32, begin: i64, start: Duration) -> Vec<u8> {
     let own = full(b"mtxi", 0, 0, |out| {
         out.extend_from_slice(stream);
@@ -119,7 +121,7 @@ fn sample_entry(header: &Header) -> Vec<u8> {
         false => (b"avc1", avcc(&header.parameters)),
     };
     boxed(kind, |out| {
-        // Data reference 1, no size, 72 dpi, one frame a sample, no name, depth 24.
+        // Data reference 1, no dimensions, 72 dpi, one frame per sample, no compressor name, depth 24.
         words(out, &[0, 1, 0, 0, 0, 0, 0, 0x48_0000, 0x48_0000, 0]);
         out.extend_from_slice(&1_u16.to_be_bytes());
         out.extend_from_slice(&[0; 32]);
@@ -135,7 +137,7 @@ fn avcc(sets: &[Vec<u8>]) -> Vec<u8> {
         let profile = of_kind(7).next().and_then(|sps| sps.get(1..4)).unwrap_or(&[66, 0, 10]);
         out.push(1);
         out.extend_from_slice(profile);
-        // NAL units behind four bytes of length.
+        // NAL units have four-byte length prefixes.
         out.push(0xff);
         for (kind, reserved) in [(7, 0xe0), (8, 0)] {
             out.push(reserved | of_kind(kind).count() as u8);
@@ -148,10 +150,10 @@ fn hvcc(sets: &[Vec<u8>]) -> Vec<u8> {
     let of_kind = |kind: u8| sets.iter().filter(move |set| (set[0] >> 1) & 0x3f == kind);
     boxed(b"hvcC", |out| {
         out.push(1);
-        // Behind the NAL unit's header and one byte more stand 12 bytes of profile, tier and level.
+        // The 12 bytes of profile, tier and level follow the NAL header and one more byte.
         let sps = of_kind(33).next().map(|sps| without_emulation(sps)).unwrap_or_default();
         out.extend_from_slice(sps.get(3..15).unwrap_or(&[1, 0x60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 93]));
-        // Reserved bits, 4:2:0, 8 bits, no rates; NAL units behind four bytes of length.
+        // Reserved bits, 4:2:0, 8-bit depth, no frame rate, four-byte length prefixes.
         out.extend_from_slice(&[0xf0, 0, 0xfc, 0xfd, 0xf8, 0xf8, 0, 0, 0x0f, 3]);
         for kind in [32, 33, 34] {
             out.push(0x80 | kind);
@@ -166,7 +168,7 @@ fn put_with_length(out: &mut Vec<u8>, set: &[u8]) {
     out.extend_from_slice(set);
 }
 
-/// A 3 behind two zeros stands there only so that no start code appears (H.264 section 7.4.1).
+/// Removes the emulation prevention bytes from a NAL unit (H.264 section 7.4.1).
 fn without_emulation(nal: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(nal.len());
     for byte in nal {
@@ -177,7 +179,7 @@ fn without_emulation(nal: &[u8]) -> Vec<u8> {
     out
 }
 
-/// `moof` and `mdat`. `dts` of the first entry is in ticks.
+/// Builds `moof` and `mdat`. `dts` is the decode time of the first entry, in ticks.
 pub(super) fn fragment(number: u32, dts: u64, entries: &[Entry]) -> Vec<u8> {
     let moof = |offset: u32| {
         let trun = full(b"trun", 1, 0xf01, |out| {
@@ -197,13 +199,13 @@ pub(super) fn fragment(number: u32, dts: u64, entries: &[Entry]) -> Vec<u8> {
             out.extend(traf);
         })
     };
-    // The data begins behind the header of its own box.
+    // The data offset points just past the 8-byte `mdat` header.
     let mut out = moof(moof(0).len() as u32 + 8);
     out.extend(boxed(b"mdat", |out| entries.iter().for_each(|entry| out.extend_from_slice(&entry.data))));
     out
 }
 
-/// Kinds and bodies of the boxes one behind the other, up to the first that is not whole.
+/// Iterates over the type and body of consecutive boxes, and stops at the first incomplete one.
 pub(super) fn boxes(mut bytes: &[u8]) -> impl Iterator<Item = ([u8; 4], &[u8])> {
     std::iter::from_fn(move || {
         let size = u32::from_be_bytes(*bytes.first_chunk()?) as usize;
@@ -213,8 +215,7 @@ pub(super) fn boxes(mut bytes: &[u8]) -> impl Iterator<Item = ([u8; 4], &[u8])> 
     })
 }
 
-/// What [`fragment`] has written into a `moof`: when its first entry is decoded, and each entry without its data, but with
-/// the size of that.
+/// Parses a `moof` written by [`fragment`]. Returns the first decode time, and each entry (without data) with its size.
 pub(super) fn entries(moof: &[u8]) -> Option<(i64, Vec<(Entry, usize)>)> {
     let (_, traf) = boxes(moof).find(|(kind, _)| kind == b"traf")?;
     let (_, tfdt) = boxes(traf).find(|(kind, _)| kind == b"tfdt")?;

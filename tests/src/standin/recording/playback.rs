@@ -1,4 +1,5 @@
-//! The playback server: `GET /list?path=` and `GET /get?path=&start=&duration=&format=fmp4`, as MediaMTX 1.20.1 answers.
+//! The playback server. It answers `GET /list?path=` and `GET /get?path=&start=&duration=&format=fmp4` as MediaMTX
+//! 1.20.1 does.
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -19,7 +20,7 @@ use super::super::{
 use super::file::{self, Header, Sample, Segment};
 use super::mp4::{self, Entry};
 
-/// Of a fragment, in seconds.
+/// The duration of a fragment in seconds.
 const FRAGMENT: i64 = 1;
 
 type Parameters = Query<BTreeMap<String, String>>;
@@ -87,7 +88,7 @@ async fn read(
     let duration = text("duration").parse::<f64>().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     let duration = duration.ok_or_else(|| bad("invalid duration"))?;
     if !matches!(text("format"), "" | "fmp4") {
-        return Err(bad("invalid format: the stand-in knows fmp4"));
+        return Err(bad("invalid format: the mock server supports only fmp4"));
     }
     let found = overlapping(&folder, Some(start), Some(start + duration));
     let run = found.chunk_by(|before, segment| segment.goes_on_from(before)).next().ok_or_else(none)?;
@@ -100,7 +101,7 @@ async fn read(
     Ok(([(header::CONTENT_TYPE, "video/mp4")], body).into_response())
 }
 
-/// A segment, or several one behind the other.
+/// The samples of one segment, or of several contiguous segments.
 struct Taken {
     header: Header,
     samples: Vec<Sample>,
@@ -112,8 +113,8 @@ fn of_file(folder: &std::path::Path, segment: &Segment) -> Result<Taken, Refused
 }
 
 impl Taken {
-    /// In ticks from the first one on, each with its duration: what decoding in order needs. Decode times are the
-    /// presentation times in their own order; the last one lasts as long as the one before.
+    /// Returns the decode time and duration of each sample, in ticks from the first. The decode times are the sorted
+    /// presentation times. The last sample gets the same duration as the one before it.
     fn decode_times(&self) -> Vec<(i64, i64)> {
         let mut sorted: Vec<i64> = self.samples.iter().map(|sample| sample.pts).collect();
         sorted.sort_unstable();
@@ -132,9 +133,11 @@ impl Taken {
     }
 }
 
-/// The fragments from `-offset` ns after the first sample on, begun so early that decoding can begin; `None` when nothing
-/// lies there. Times go to nanoseconds and back, and lose a tick; what is sent only for decoding lasts no time. All of
-/// that as in MediaMTX (`muxer_fmp4.go`).
+/// Builds the response for a time range that starts `-offset` nanoseconds after the first sample. Returns `None` if the
+/// range has no samples.
+///
+/// Like MediaMTX (`muxer_fmp4.go`), this starts at the preceding keyframe and gives decode-only samples a duration of
+/// zero. It also converts times to nanoseconds and back, which can lose a tick.
 fn cut(taken: &Taken, offset: i64, duration: Duration) -> Option<Vec<u8>> {
     let rate = i128::from(taken.header.clock_rate);
     let to_nanos = |ticks: i64| (i128::from(ticks) * 1_000_000_000 / rate) as i64;
@@ -142,7 +145,7 @@ fn cut(taken: &Taken, offset: i64, duration: Duration) -> Option<Vec<u8>> {
     let end = to_ticks(duration.as_nanos() as i64);
     let first_pts = taken.samples.iter().map(|sample| sample.pts).min()?;
     let shown = |sample: &Sample, decode: i64| sample.pts - first_pts - decode;
-    // With B-frames all is shown so much later that nothing is before it is decoded.
+    // With B-frames, delay all presentation times so that no frame is presented before it is decoded.
     let times = taken.decode_times();
     let reordering = taken.samples.iter().zip(&times).map(|(sample, (decode, _))| shown(sample, *decode)).min()?;
 
@@ -155,7 +158,7 @@ fn cut(taken: &Taken, offset: i64, duration: Duration) -> Option<Vec<u8>> {
             break;
         }
         if dts < 0 || first.is_none() {
-            // A keyframe needs nothing of what came before it.
+            // Samples before a keyframe are not needed for decoding.
             if sample.keyframe {
                 entries.clear();
             }
@@ -187,7 +190,7 @@ fn cut(taken: &Taken, offset: i64, duration: Duration) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Segments that hold something of that time, oldest first (`recordstore.FindSegments`).
+/// Returns the segments that overlap the time range, oldest first (MediaMTX's `recordstore.FindSegments`).
 fn overlapping(folder: &std::path::Path, start: Option<Duration>, end: Option<Duration>) -> Vec<Segment> {
     let mut found = file::segments(folder);
     found.retain(|segment| end.is_none_or(|end| segment.start <= end));
@@ -198,7 +201,7 @@ fn overlapping(folder: &std::path::Path, start: Option<Duration>, end: Option<Du
     found
 }
 
-/// Where the recordings of the path lie that is asked for.
+/// Authorizes the request and returns the recording directory of the requested path.
 fn folder(
     server: &Server,
     peer: SocketAddr,
@@ -219,7 +222,7 @@ fn folder(
     }
 }
 
-/// An answer that is no recording.
+/// An error response.
 struct Refused(Box<Response>);
 
 impl From<Response> for Refused {
@@ -248,7 +251,7 @@ fn bad(why: &str) -> Refused {
     error(StatusCode::BAD_REQUEST, why).into()
 }
 
-/// RFC 3339, since 1970.
+/// Parses an RFC 3339 time into a duration since the Unix epoch.
 fn parse_time(text: &str, name: &str) -> Result<Duration, Refused> {
     let time: jiff::Timestamp = text.parse().map_err(|_| bad(&format!("invalid {name}: {text:?}")))?;
     Duration::try_from(time.duration_since(jiff::Timestamp::UNIX_EPOCH)).map_err(|_| bad(&format!("invalid {name}")))

@@ -15,7 +15,7 @@ fn recorder(folder: &std::path::Path, segment: Duration) -> Recorder {
     Recorder::new(&settings, "cam1", &media::tracks(SDP).unwrap()).unwrap()
 }
 
-/// 25 frames a second, the first of each second a keyframe.
+/// Records frames at 25 per second, with a keyframe at the start of each second.
 fn record(recorder: &mut Recorder, frames: std::ops::Range<u32>) {
     for number in frames {
         let payload = if number % 25 == 0 { [0x65, number as u8] } else { [0x41, number as u8] };
@@ -34,13 +34,13 @@ fn a_part_reaches_the_disk_once_it_is_complete_and_the_rest_when_the_publisher_e
     let mut recorder = recorder(folder.path(), Duration::from_secs(60));
     record(&mut recorder, 20..42);
     let [segment] = file::segments(&folder.path().join("cam1"))[..] else { panic!("one segment") };
-    assert_eq!(numbers(folder.path(), &segment), (25..40).collect::<Vec<_>>(), "from the keyframe on, 200 ms late");
+    assert_eq!(numbers(folder.path(), &segment), (25..40).collect::<Vec<_>>(), "only complete parts, starting at the keyframe");
     drop(recorder);
     assert_eq!(numbers(folder.path(), &segment), (25..42).collect::<Vec<_>>());
     let (header, samples) = file::read(&folder.path().join("cam1"), &segment).unwrap();
     assert_eq!(header.parameters, [vec![0x67, 0x42, 0, 10], vec![0x68, 0xce]]);
     assert_eq!(samples[0].data, b"\0\0\0\x04\x67\x42\0\x0a\0\0\0\x02\x68\xce\0\0\0\x02\x65\x19");
-    // Over the wrap at 32 bits.
+    // The timestamps wrapped around at 32 bits.
     assert!(samples.windows(2).all(|pair| pair[1].pts - pair[0].pts == 3_600));
 }
 

@@ -16,7 +16,7 @@ fn stream(absolute: bool) -> Stream {
     Stream::new(media::tracks(SDP).unwrap(), Arc::default(), absolute, None)
 }
 
-/// A stream whose video has started.
+/// Returns a stream that has already seen a keyframe.
 fn started() -> Stream {
     let stream = stream(false);
     stream.write_rtp(0, packet(0, 0, true, &[0x65]));
@@ -30,7 +30,7 @@ fn reader(queue: usize) -> (Reader, mpsc::Receiver<Outgoing>, Arc<Counters>) {
     (Reader { session, channels: vec![Some((4, 5))], queue: sender, counters: counters.clone() }, receiver, counters)
 }
 
-/// RTP sequence numbers, and RTCP packets, of what is queued.
+/// Empties the queue and returns its RTP sequence numbers and RTCP packets.
 fn drain(queue: &mut mpsc::Receiver<Outgoing>) -> (Vec<u16>, Vec<Bytes>) {
     let (mut sequences, mut reports) = (Vec::new(), Vec::new());
     while let Ok(message) = queue.try_recv() {
@@ -83,7 +83,7 @@ async fn only_the_ssrc_of_a_packet_changes() {
 #[tokio::test]
 async fn a_full_queue_discards_and_counts() {
     let stream = started();
-    // Room for a packet, the sender report behind it, and another packet.
+    // The queue holds a packet, the sender report that follows it, and one more packet.
     let (to, mut queue, counters) = reader(3);
     let session = to.session;
     stream.add_reader(to);
@@ -123,10 +123,10 @@ async fn the_sources_wall_time_is_passed_on_when_asked_for_and_packets_before_it
     report.extend_from_slice(&90_000u32.to_be_bytes());
     report.extend_from_slice(&[0; 8]);
     stream.write_rtcp(0, &report);
-    // B-frames: half a second earlier than the report.
+    // As with a B-frame, this timestamp is half a second before the report's.
     stream.write_rtp(0, packet(2, 45_000, true, &[0x41]));
     let (sequences, reports) = drain(&mut queue);
-    assert_eq!(sequences, [2], "the first packet had no time yet");
+    assert_eq!(sequences, [2], "the first packet arrived before the source's time was known");
     assert_eq!(u64::from_be_bytes(*reports[0][8..].first_chunk().unwrap()), (1000u64 << 32) - (1 << 31));
 }
 

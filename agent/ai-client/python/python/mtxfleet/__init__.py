@@ -1,4 +1,4 @@
-"""Camera streams for AI workers that lose no frame while servers come and go.
+"""Camera streams for AI workers that lose no frames when servers are drained.
 
     import mtxfleet
 
@@ -7,18 +7,20 @@
     for batch in mtxfleet.watch("site/*", size=(640, 360), fps=5, **fleet):     # the newest pictures of many cameras
         boxes = model(batch.images)
 
-    for frame in mtxfleet.Stream("cam1", worker="recorder", **fleet):           # every frame of one, as it was encoded
+    for frame in mtxfleet.Stream("cam1", worker="recorder", **fleet):           # every encoded frame of one camera
         file.write(frame.data)
 
-Every frame comes once and in order while servers are taken out of service, which ``agents`` or ``redis`` tell of. Where
-frames are missing (a server crashed, and no recording has them), the frame after the gap has it in ``frame.gap``, a warning is
-logged, and ``Stream(on_discontinuity=...)`` and :meth:`Stream.events` tell of it: there is never a silent gap.
+Every frame is delivered once and in order while servers are drained. This requires ``agents`` or ``redis``, which
+deliver the drain notices.
 
-Outages, and whatever keeps a worker from hearing of drains, are logged as warnings of the logger ``mtxfleet``.
+Frames can still be lost if a server crashes and no recording has them. Every gap is reported: in ``frame.gap`` of the
+next frame, as a logged warning, to ``Stream(on_discontinuity=...)``, and by :meth:`Stream.events`.
 
-With ``checkpoints=True`` a program that is started again goes on after the last frame that it had finished with.
+The ``mtxfleet`` logger also warns about outages and about anything that prevents drain notices from arriving.
 
-Pictures as numpy arrays, by :func:`watch` and :mod:`mtxfleet.pictures`, need ``pip install mtxfleet[av]``.
+With ``checkpoints=True``, a program that restarts resumes after the last frame that it processed.
+
+:func:`watch` and :mod:`mtxfleet.pictures` decode video into numpy arrays. They need ``pip install mtxfleet[av]``.
 """
 
 from ._native import (

@@ -1,4 +1,4 @@
-"""The threads that decode many cameras, for :mod:`._watch`."""
+"""The thread pool that reads and decodes the cameras of a :class:`mtxfleet.Watch`."""
 
 from __future__ import annotations
 
@@ -25,55 +25,55 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("mtxfleet")
 
-#: Frames of one camera that are decoded before it is the next one's turn.
-_AT_ONCE = 25
+#: The maximum number of frames decoded from one camera before moving on to the next camera.
+_MAX_FRAMES_PER_TURN = 25
 
-#: Threads that decode, at most: more of them would only wait for Python's lock.
-_MOST_HANDS = 16
+#: The maximum number of decoder threads. More threads would only wait for the GIL.
+_MAX_THREADS = 16
 
-#: Seconds before pictures are wanted in which decoding begins: what a keyframe since then makes needless is not decoded.
-_BEGINS_BEFORE = 0.5
+#: Decoding starts this many seconds before a batch is due. Starting late lets a new keyframe replace older frames.
+_DECODE_LEAD = 0.5
 
-#: Seconds before pictures are wanted in which a thread's last round through its cameras begins.
+#: A thread starts its last pass over its cameras this many seconds before a batch is due.
 _LAST_ROUND = 0.01
 
-#: Seconds between two rounds at most, from then on. Frames that wait much longer are passed over.
-_LONGEST_PAUSE = 0.2
+#: The maximum pause between two passes once decoding has started, in seconds. A longer pause would skip frames.
+_MAX_PAUSE = 0.2
 
-#: Of the time until pictures are wanted, a thread keeps so many times the share that it is busy for catching up.
-_CATCHES_UP = 1.5
+#: A thread reserves this multiple of its busy fraction of the time until the next batch for catching up.
+_CATCH_UP_FACTOR = 1.5
 
-#: Seconds for which whoever asks for the newest pictures waits for threads that are behind.
-_LEVEL_WITHIN = 0.5
+#: How long a request for the newest pictures waits for threads that are behind, in seconds.
+_SYNC_TIMEOUT = 0.5
 
-#: Seconds between two looks at what the fleet has, and before a camera that cannot be opened is tried again.
-_LOOKS_EVERY = 2.0
-_TRIES_EVERY = 5.0
+#: Seconds between polls of the fleet's stream list, and between attempts to open a camera.
+_POLL_INTERVAL = 2.0
+_RETRY_INTERVAL = 5.0
 
-#: Seconds for which a camera may be missing from the fleet's list, as while it changes its node.
-_MISSING = 15.0
+#: How long a camera may be absent from the fleet's list before it is closed, in seconds. Moves cause short absences.
+_MISSING_GRACE = 15.0
 
-#: Nothing waits longer for a change that nobody tells of.
-_A_MOMENT = 0.1
+#: The maximum time that a thread waits before it checks its state again, in seconds.
+_MAX_WAIT = 0.1
 
 
 class Camera:
-    """One of them with its decoder, of which one thread takes care. What is ready is taken by another."""
+    """One camera and its decoder. One thread decodes, and the application's thread takes the pictures in ``ready``."""
 
     def __init__(
         self, number: int, name: str, open_stream: Callable[[str], Stream], wanted: Wanted, newest: bool
     ) -> None:
-        #: Says which thread takes care of it, as long as it lives: a decoder is for one at a time.
+        #: Assigns the camera to a fixed thread, because a decoder is not thread-safe.
         self.number = number
         self.name = name
         self._open_stream = open_stream
         self._wanted = wanted
         self._newest = newest
         self.ready: deque[Callable[[], Picture]] = deque()
-        #: When it is opened again, and what was said of that.
-        self._again = 0.0
-        self._said = ""
-        #: Since when the fleet's list lacks it.
+        #: The earliest time to reopen the stream, and the last error that was logged.
+        self._retry_at = 0.0
+        self._last_error = ""
+        #: The time since which the camera has been absent from the fleet's list.
         self.missing: float | None = None
         self._begin()
 
@@ -83,15 +83,15 @@ class Camera:
         self._choice: Choice | None = None
 
     def source(self, now: float, room: int) -> Source | None:
-        """What is to be waited for, if anything."""
-        return self.stream._source if self._again <= now and (self._newest or len(self.ready) < room) else None
+        """Return the source to wait on, or ``None`` during a retry delay or while the queue is full."""
+        return self.stream._source if self._retry_at <= now and (self._newest or len(self.ready) < room) else None
 
     def decode(self, room: int, news: threading.Condition) -> bool:
-        """What has come, up to a bound. Whether there may be more."""
+        """Decode a limited number of the queued frames. Return whether more frames may be waiting."""
         from .pictures import Choice
 
         try:
-            for _ in range(_AT_ONCE):
+            for _ in range(_MAX_FRAMES_PER_TURN):
                 item = self.stream._now(self._newest)
                 if item is None:
                     return False
@@ -107,18 +107,18 @@ class Camera:
         except CheckpointError:
             raise
         except StreamError as error:
-            if str(error) != self._said:
-                _log.warning("%s: it is opened again: %s", self.name, error)
-            self._said = str(error)
-            # With new settings it can be read at once.
+            if str(error) != self._last_error:
+                _log.warning("%s: reopening the stream: %s", self.name, error)
+            self._last_error = str(error)
+            # A camera whose settings changed can be reopened immediately.
             is_changed = isinstance(error, TracksChanged) and self._choice is not None
-            self._again = 0.0 if is_changed else time.monotonic() + _TRIES_EVERY
+            self._retry_at = 0.0 if is_changed else time.monotonic() + _RETRY_INTERVAL
             self._begin()
             return False
 
     def _put(self, choice: Choice, decoded: Decoded, news: threading.Condition) -> None:
         if self._newest:
-            # It may be passed over, and need not be scaled then.
+            # Defer scaling, because a newer picture may replace this one.
             make = partial(choice.given, decoded)
         else:
             make = partial(choice.picture, choice.chosen(decoded), choice.decoder.image(decoded))
@@ -130,47 +130,47 @@ class Camera:
 
 
 class Crew:
-    """The threads of a :class:`Watch`. They hold no reference to it, so that it ends when its program lets go of it."""
+    """The threads of a :class:`Watch`. They hold no reference to the watch, so garbage collection can close it."""
 
     def __init__(
         self, names: list[str], open_stream: Callable[[str], Stream], wanted: Wanted, newest: bool, batch: int
     ) -> None:
-        # Says at once what is wrong with the options.
+        # Creating a stream validates the options immediately.
         self._options = open_stream("any")._options
         self._named = {name for name in names if not any(letter in name for letter in "*?[")}
         self._patterns = [name for name in names if name not in self._named]
         if self._patterns and not self._options["agents"]:
-            raise ValueError("agents: a pattern needs some, which know the fleet's streams; or set MTXFLEET_AGENTS")
-        # Where the newest are wanted, all cameras go by the same beat, and else each by its own.
+            raise ValueError("agents: required to match a stream pattern; pass agents or set MTXFLEET_AGENTS")
+        # In newest mode, fps paces whole batches. Otherwise it applies to each camera separately.
         self._period = 1 / wanted.fps if newest and wanted.fps else 0.0
         wanted = replace(wanted, fps=None) if newest else wanted
         numbers = count()
         self._open = lambda name: Camera(next(numbers), name, open_stream, wanted, newest)
         self._newest = newest
         self._batch = batch
-        #: When the next batch may be given, when it will be asked for by all that is known, and when the last one was given.
+        #: The earliest time for the next batch, the expected time of the next request, and the time of the last batch.
         self._due = 0.0
         self._expected = 0.0
         self._left: float | None = None
         self._next = 0
-        #: Finished with when the next are asked for.
+        #: The last batch, which is marked as done when the next batch is requested.
         self._given: tuple[Picture, ...] = ()
         self._error: BaseException | None = None
         self._over = threading.Event()
-        #: Guards what is ready, and is told of more.
+        #: Guards the cameras' ``ready`` queues and is notified when a picture is added.
         self._news = threading.Condition()
-        #: Set for a moment when threads may have something to do.
+        #: Pulsed to wake the decoder threads.
         self._turn = threading.Event()
-        #: Threads that have not decoded all that has come.
+        #: The threads that still have frames to decode.
         self._behind: set[int] = set()
-        #: Replaced as a whole, so that nobody has to hold it.
+        #: Always replaced, never modified, so readers need no lock.
         self.cameras = tuple(map(self._open, sorted(self._named)))
         self._threads: list[threading.Thread] = []
 
     def _start(self) -> None:
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        hands = min(cores, _MOST_HANDS, sys.maxsize if self._patterns else len(self.cameras))
-        jobs = [partial(self._decode, nth, hands) for nth in range(hands)]
+        threads = min(cores, _MAX_THREADS, sys.maxsize if self._patterns else len(self.cameras))
+        jobs = [partial(self._decode, nth, threads) for nth in range(threads)]
         for job in jobs + [self._follow] * bool(self._patterns):
             thread = threading.Thread(target=self._run, args=(job,), name="mtxfleet-watch", daemon=True)
             self._threads.append(thread)
@@ -179,13 +179,13 @@ class Crew:
     def _run(self, job: Callable[[], None]) -> None:
         try:
             job()
-        except BaseException as error:  # noqa: BLE001, since the program gets it
+        except BaseException as error:  # noqa: BLE001, re-raised in the application's thread
             with self._news:
                 self._error = self._error or error
                 self._news.notify()
 
     def next(self) -> tuple[Picture, ...] | None:
-        """The next pictures; ``None`` once it was closed."""
+        """Return the next batch of pictures, or ``None`` if the watch is closed while waiting."""
         for picture in self._given:
             picture.done()
         self._given = ()
@@ -199,20 +199,20 @@ class Crew:
         self._over.wait(max(0.0, self._due - asked))
         with self._news:
             if self._newest:
-                self._news.wait_for(lambda: not self._behind or self._error or self._over.is_set(), _LEVEL_WITHIN)
+                self._news.wait_for(lambda: not self._behind or self._error or self._over.is_set(), _SYNC_TIMEOUT)
             while not (found := self._take()) and self._error is None and not self._over.is_set():
-                self._news.wait(_A_MOMENT)
-            # Kept, it would keep whoever it is raised to.
+                self._news.wait(_MAX_WAIT)
+            # Clear the stored exception, because its traceback would keep the caller's objects alive.
             error, self._error = self._error, None
         if error is not None:
             self.close()
             raise error
         if not found:
             return None
-        # A program that is late has nothing to catch up with.
+        # If the application is late, missed batches are not made up for.
         now = time.monotonic()
         self._due = max((self._due or now) + self._period, now)
-        # It will be busy for as long as it was the last time.
+        # Assume that the application takes as long for this batch as for the previous one.
         self._expected = max(self._due, now + busy) if self._newest else 0.0
         self._wake()
         pictures = tuple(make() for make in found)
@@ -223,14 +223,14 @@ class Crew:
 
     def refuse_when_over(self) -> None:
         if self._over.is_set():
-            raise Closed("the cameras are watched no more; call watch() again")
+            raise Closed("this watch is closed; call watch() again")
 
     def _wake(self) -> None:
         self._turn.set()
         self._turn.clear()
 
     def _take(self) -> list[Callable[[], Picture]]:
-        """The newest of each camera, or the next ones in turn, going on where it ended the last time."""
+        """Take the newest picture of each camera or, if every picture is wanted, the next ones in round-robin order."""
         cameras = self.cameras
         if self._newest:
             return [camera.ready.popleft() for camera in cameras if camera.ready]
@@ -242,30 +242,30 @@ class Crew:
                 found.append(camera.ready.popleft())
         return found
 
-    def _decode(self, nth: int, hands: int) -> None:
-        # The share of the last second or so in which this thread decoded, as of the end of its last round.
+    def _decode(self, nth: int, threads: int) -> None:
+        # ``busy`` is roughly the fraction of the last second that this thread spent decoding, as of its last pass.
         busy, ended, has_more = 0.0, time.monotonic(), False
 
         def early() -> float:
-            """Seconds until the next round, so that it finds many frames. A busy thread takes longer to catch up with a pause."""
-            pause = max(0.0, self._expected - ended) * (1 - _CATCHES_UP * busy) - _LAST_ROUND
-            paused = ended + (0.0 if has_more else min(pause, _LONGEST_PAUSE))
-            return max(paused, self._expected - _BEGINS_BEFORE) - time.monotonic()
+            """Return the seconds until the next pass. Pausing batches the work, but a busy thread pauses less."""
+            pause = max(0.0, self._expected - ended) * (1 - _CATCH_UP_FACTOR * busy) - _LAST_ROUND
+            paused = ended + (0.0 if has_more else min(pause, _MAX_PAUSE))
+            return max(paused, self._expected - _DECODE_LEAD) - time.monotonic()
 
         while not self._over.is_set():
             if (left := early()) > 0:
                 self._behind.add(nth)
-                self._turn.wait(min(left, _LONGEST_PAUSE))
+                self._turn.wait(min(left, _MAX_PAUSE))
                 continue
-            # As much as the next batch takes, so that it is there in time.
+            # Queue enough pictures per camera to fill the next batch.
             room = max(2, self._batch // max(1, len(self.cameras)))
-            mine = [camera for camera in self.cameras if camera.number % hands == nth]
+            mine = [camera for camera in self.cameras if camera.number % threads == nth]
             open_ones = [camera for camera in mine if camera.source(time.monotonic(), room)]
             if not open_ones:
-                self._level(nth)
-                self._turn.wait(_A_MOMENT)
-            elif not wait_any([camera.stream._source for camera in open_ones], _A_MOMENT, self._newest):
-                self._level(nth)
+                self._caught_up(nth)
+                self._turn.wait(_MAX_WAIT)
+            elif not wait_any([camera.stream._source for camera in open_ones], _MAX_WAIT, self._newest):
+                self._caught_up(nth)
             elif early() <= 0:
                 began = time.monotonic()
                 has_more = sum(camera.decode(room, self._news) for camera in open_ones) > 0
@@ -274,36 +274,36 @@ class Crew:
                 if has_more:
                     self._behind.add(nth)
                 elif early() <= 0:
-                    self._level(nth)
+                    self._caught_up(nth)
                     time.sleep(0.0002 * len(mine))
 
-    def _level(self, nth: int) -> None:
+    def _caught_up(self, nth: int) -> None:
         if nth in self._behind:
             with self._news:
                 self._behind.discard(nth)
                 self._news.notify()
 
     def _follow(self) -> None:
-        """Cameras come and go as the fleet's list says."""
+        """Poll the fleet's stream list, and open and close cameras to match it."""
         complained, pause = False, 0.0
         while not self._over.wait(pause):
-            pause = _LOOKS_EVERY
+            pause = _POLL_INTERVAL
             try:
                 listed = published(self._options)
             except StreamError as error:
                 if not complained:
-                    _log.warning("the fleet's list cannot be had; cameras stay as they are: %s", error)
+                    _log.warning("cannot list the fleet's streams; keeping the current cameras: %s", error)
                 complained = True
             else:
                 complained = False
-                self._have({name for name in listed if any(fnmatchcase(name, pattern) for pattern in self._patterns)})
+                self._update_cameras({name for name in listed if any(fnmatchcase(name, pattern) for pattern in self._patterns)})
 
-    def _have(self, listed: set[str]) -> None:
+    def _update_cameras(self, listed: set[str]) -> None:
         now, gone = time.monotonic(), set()
         for camera in self.cameras:
             if camera.name in listed | self._named or camera.ready or camera.stream.state in ("live", "moving"):
                 camera.missing = None
-            elif now - (camera.missing or now) >= _MISSING:
+            elif now - (camera.missing or now) >= _MISSING_GRACE:
                 gone.add(camera)
             else:
                 camera.missing = camera.missing or now
@@ -314,7 +314,7 @@ class Crew:
             close_all([camera.stream._source for camera in gone])
 
     def close(self) -> None:
-        """Ends the threads, and closes all connections; a few seconds at most."""
+        """Stop the threads and close all connections. This takes at most a few seconds."""
         self._over.set()
         self._wake()
         with self._news:

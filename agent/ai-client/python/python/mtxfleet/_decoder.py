@@ -1,4 +1,4 @@
-"""Encoded frames in, pictures out, with PyAV: the only place that knows it."""
+"""Decodes frames into pictures. This is the only module that uses PyAV."""
 
 from __future__ import annotations
 
@@ -24,50 +24,50 @@ _log = logging.getLogger("mtxfleet")
 
 CODECS = {"h264": "h264", "h265": "hevc"}
 
-#: Frames that a decoder may hold back, B-frames and threads counted; older ones will give no picture any more.
-_HELD_BACK = 64
+#: The maximum decoder delay in frames, including B-frames and threads. Older frames will never yield a picture.
+_MAX_DELAY = 64
 
 
 @dataclass(slots=True)
 class _Fed:
-    """A frame that is in the decoder."""
+    """A frame that was sent to the decoder and has not yielded its picture yet."""
 
     frame: Frame
-    #: The last frame that can be finished with while this one's picture has not come.
+    #: The last frame that can be marked as done while this frame's picture is pending.
     before: Frame | None
-    #: Frames right before it of which no picture is made, and what is missing there.
+    #: The number of frames skipped directly before this frame. ``gap`` is any loss at that point.
     left_out: int
     gap: Discontinuity | None
 
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """A decoded picture and the frame that it came in. It can be pickled, and is then of no stream any more."""
+    """A decoded picture and its encoded frame. A pickled copy is detached from its stream, so ``done`` does nothing."""
 
     #: Height x width x 3 (or height x width for ``gray``), 8 bits each.
     image: NDArray[Any]
     frame: Frame
-    #: The last frame up to which no picture is still to come.
+    #: The last frame up to which all pictures have been delivered.
     _finishes: Frame | None = field(repr=False, compare=False)
-    #: Pickles have this place.
+    #: Keeps the field positions compatible with existing pickles.
     _unused: int = field(repr=False, compare=False)
-    #: Pictures that were passed over since the one given before, frames that were not decoded among them.
+    #: The number of pictures skipped since the previous picture, including frames that were not decoded.
     skipped: int = 0
     #: The stream's name.
     stream: str = ""
-    #: What is missing since the picture given before: the longest gap, where there are several.
+    #: The loss since the previous picture. If there were several gaps, this is the longest.
     gap: Discontinuity | None = None
 
     @property
     def wall(self) -> float | None:
-        """Seconds since 1970 when the camera took it; ``None`` until that is known. ``frame.received`` is when it came."""
+        """The capture time in Unix seconds, or ``None`` if not known yet. ``frame.received`` is the arrival time."""
         return self.frame.wall
 
     def done(self) -> None:
-        """This picture and all that were given before it are finished with: for streams with ``Checkpoints(explicit=True)``.
+        """Mark this picture and all earlier pictures as processed. Use this with ``Checkpoints(explicit=True)``.
 
-        Not the same as ``picture.frame.done()``, where there are B-frames: frames come in another order than pictures,
-        and the one before in that order may not have been shown yet.
+        Do not call ``picture.frame.done()`` instead. With B-frames, decode order differs from display order, so that
+        call could also acknowledge a frame whose picture has not been delivered yet.
         """
         if self._finishes is not None:
             self._finishes.done()
@@ -78,26 +78,28 @@ class Picture:
 
 @dataclass(slots=True)
 class Decoded:
-    """A picture as the decoder has it. Making an array of it may cost as much as decoding it."""
+    """A picture in the decoder's own format. Converting it to an array can cost as much as decoding it."""
 
     picture: VideoFrame
     frame: Frame
     finishes: Frame | None
-    #: Its place among all frames, those that were left out counted.
+    #: The picture's position in the stream, counting skipped frames.
     place: int
     gap: Discontinuity | None
 
 
 class Decoder:
-    """Encoded frames in, pictures out, in the order in which they are shown.
+    """Decodes frames into pictures, in display order.
 
-    ``format`` is a pixel format of FFmpeg that numpy can hold: ``bgr24``, ``rgb24``, ``gray``. The decoder is kept over all
-    moves. After a gap, frames are not shown until the next keyframe: what a decoder makes of a damaged reference is no
-    picture of anything. Frames that are for decoding only (``frame.decode_only``) are decoded and not shown.
+    One decoder serves a stream across all moves. After a gap it yields no pictures until the next keyframe, because
+    frames with missing references would be corrupt. Frames with ``frame.decode_only`` are decoded but not yielded.
 
-    ``checkpoints``: :meth:`Picture.done` is going to be called. ``keyframes``: nothing else is decoded. ``size``: width and
-    height that pictures are scaled to. ``hardware``: as in :func:`pictures`. ``threads``: for one picture; 0 for as many as
-    there are cores.
+    * ``format``: an FFmpeg pixel format that numpy can represent, such as ``bgr24``, ``rgb24`` or ``gray``.
+    * ``checkpoints``: set this if you will call :meth:`Picture.done`.
+    * ``keyframes``: decode only keyframes.
+    * ``size``: the width and height to scale pictures to.
+    * ``hardware``: see :func:`pictures`.
+    * ``threads``: the number of threads used per picture, or 0 for one per core.
     """
 
     def __init__(
@@ -112,33 +114,33 @@ class Decoder:
         threads: int = 0,
     ) -> None:
         if codec not in CODECS:
-            raise ValueError(f"{codec} is no video that can be decoded here: h264 or h265")
+            raise ValueError(f"cannot decode {codec}: the codec must be h264 or h265")
         self._context = _context(CODECS[codec], hardware, threads)
         self._format = format
         self._size = size
         self._keyframes = keyframes
         self._waits_for_keyframe = True
         self._has_complained = False
-        #: Frames in the decoder, by the number that they were given.
+        #: The frames in the decoder, keyed by the packet number used as their pts.
         self._held: dict[int, _Fed] = {}
         self._checkpoints = checkpoints
-        #: Of those that are to be finished with, the one that came last.
+        #: The most recent frame that counts towards checkpoints.
         self._last: Frame | None = None
         self._fed = 0
         self._shown = 0
-        #: Frames since the one fed last, and those before any picture that was shown.
+        #: The frames skipped since the last decoded frame, and the total skipped before the last picture.
         self._left_out = 0
         self._all_left_out = 0
         self._gap: Discontinuity | None = None
         self._scaler = VideoReformatter()
 
     def decode(self, frame: Frame) -> Iterator[Picture]:
-        """The pictures that are complete with this frame: none, one, or several."""
+        """Decode a frame and yield the pictures that it completes. There may be none, one or several."""
         for decoded in self._decode(frame):
             yield self.picture(decoded)
 
     def flush(self) -> Iterator[Picture]:
-        """What the decoder still holds back; for the end of a stream."""
+        """Yield the pictures that are still buffered in the decoder. Call this at the end of a stream."""
         for decoded in self._decoded(None):
             yield self.picture(decoded)
 
@@ -150,24 +152,24 @@ class Decoder:
             self._gap = longer(self._gap, frame.gap)
             self._left_out += frame.skipped
         before = self._last
-        # Those for decoding only were finished with in an earlier life.
+        # Decode-only frames were already processed by an earlier run.
         if self._checkpoints and not frame.decode_only:
             self._last = frame
-        # An empty packet is FFmpeg's sign for the end of a stream.
+        # Skip empty frames, because FFmpeg treats an empty packet as the end of the stream.
         if (self._waits_for_keyframe or self._keyframes) and not frame.keyframe or not frame.data:
             self._left_out += not frame.decode_only
             return
         self._waits_for_keyframe = False
-        # The decoder hands a packet's time on to its picture; a number of our own cannot come twice.
+        # The decoder copies a packet's pts to its picture. Use a counter, because RTP timestamps can repeat.
         self._fed += 1
         packet = av.Packet(frame.data)
         packet.pts = self._fed
         self._held[self._fed] = _Fed(frame, before, self._left_out, self._gap)
         self._left_out, self._gap = 0, None
-        self._drop(_HELD_BACK)
+        self._drop(_MAX_DELAY)
         yield from self._decoded(packet)
         if self._keyframes:
-            # It stands alone: the decoder need not hold it back for what comes next.
+            # A keyframe is self-contained, so flush its picture without waiting for more input.
             yield from self._drained()
 
     def _drained(self) -> Iterator[Decoded]:
@@ -180,9 +182,9 @@ class Decoder:
         except EOFError:
             return
         except av.error.FFmpegError as error:
-            # Damaged by the camera itself: nothing to show until the next keyframe.
+            # The camera sent a corrupt frame. Skip to the next keyframe.
             if not self._has_complained:
-                _log.warning("a frame cannot be decoded; pictures go on at the next keyframe: %s", error)
+                _log.warning("cannot decode a frame; skipping to the next keyframe: %s", error)
             self._has_complained = True
             self._waits_for_keyframe = True
             self._drop(0)
@@ -197,7 +199,7 @@ class Decoder:
             yield Decoded(picture, fed.frame, finishes, self._shown + self._all_left_out, fed.gap)
 
     def image(self, decoded: Decoded) -> NDArray[Any]:
-        """Scaled and converted, with the GIL released."""
+        """Scale the picture and convert it to an array. PyAV releases the GIL while scaling."""
         width, height = self._size or (None, None)
         return self._scaler.reformat(decoded.picture, width, height, self._format, **_ONE_THREAD).to_ndarray()
 
@@ -222,14 +224,14 @@ def _context(codec: str, hardware: str | None, threads: int) -> VideoCodecContex
     device = None if hardware is None else _device(codec, hardware)
     accelerated = None if device is None else HWAccel(device, allow_software_fallback=True)
     context = cast(VideoCodecContext, av.CodecContext.create(codec, "r", accelerated))
-    # A thread for each frame would hold back as many pictures.
+    # Frame threading would delay the output by one picture per thread.
     context.thread_type = "SLICE"
     context.thread_count = threads
     return context
 
 
 def _find_device(codec: str, hardware: str) -> str | None:
-    """What decodes this codec here. ``auto`` has none where nothing does."""
+    """Return a hardware device that can decode the codec. With ``auto``, return ``None`` if there is no such device."""
     faults = []
     for device in hwdevices_available() if hardware == "auto" else [hardware]:
         try:
@@ -240,14 +242,14 @@ def _find_device(codec: str, hardware: str) -> str | None:
             return device
     if hardware == "auto":
         return None
-    raise ValueError(f'hardware: {"; ".join(faults)}. "auto" takes what there is, and else the processor')
+    raise ValueError(f'hardware: {"; ".join(faults)}. Use "auto" to fall back to the CPU')
 
 
 _device = cache(_find_device)
 
 
 def _one_thread() -> dict[str, Any]:
-    """Threads for a single picture cost more than they bring; older releases of PyAV have none."""
+    """Return options for single-threaded scaling, which is faster. Older PyAV releases lack the ``threads`` option."""
     try:
         VideoReformatter().reformat(VideoFrame(16, 16, "yuv420p"), format="gray", threads=1)
     except TypeError:

@@ -25,7 +25,7 @@ __all__ = [
 __version__: str
 
 def metrics_text() -> str:
-    """Figures of all open streams of this process, in Prometheus's text format 0.0.4."""
+    """Return the metrics of all open streams in this process, in Prometheus text format 0.0.4."""
 
 def serve_metrics(host: str, port: int) -> int: ...
 def wait_any(sources: list[Source], timeout: float, decodes: bool) -> bool: ...
@@ -33,25 +33,25 @@ def close_all(sources: list[Source]) -> None: ...
 def published(options: dict[str, Any]) -> list[str]: ...
 
 class StreamError(Exception):
-    """A stream could not be opened, or is over."""
+    """A stream could not be opened or has ended."""
 
 class NotOpened(StreamError):
-    """The stream did not come within ``open_timeout``."""
+    """The stream did not start within ``open_timeout``."""
 
 class Closed(StreamError):
-    """The stream was closed, or has ended: make another one."""
+    """The stream was closed or has ended. Create a new stream."""
 
 class Gone(StreamError):
-    """The stream was away for longer than ``give_up_after``."""
+    """The stream was unavailable for longer than ``give_up_after``."""
 
 class TracksChanged(StreamError):
-    """The camera has other tracks or codecs now: set decoders up anew and open the stream again."""
+    """The camera's tracks or codecs changed. Recreate your decoders and open the stream again."""
 
 class CheckpointError(StreamError):
-    """The worker's checkpoint cannot be read, or written any more. Nothing is begun from nowhere."""
+    """The worker's checkpoint cannot be read or written, so the stream stops instead of guessing a position."""
 
 class Superseded(CheckpointError):
-    """Another copy of this worker reads the stream since: end this one, or give it a name of its own."""
+    """Another worker with the same name has taken over the stream. Stop this worker or give it a unique name."""
 
 @final
 class Track:
@@ -62,13 +62,13 @@ class Track:
         """``video``, ``audio`` or ``application``."""
     @property
     def encoding(self) -> str:
-        """Its name in the SDP, in lower case: ``h264``, ``h265``, ``mpeg4-generic``, ..."""
+        """The encoding name from the SDP, in lower case, such as ``h264``, ``h265`` or ``mpeg4-generic``."""
     @property
     def codec(self) -> Literal["h264", "h265", "other"]:
         """``h264``, ``h265`` or ``other``."""
     @property
     def clock_rate(self) -> int:
-        """Ticks of :attr:`Frame.rtp_time` in a second."""
+        """The number of :attr:`Frame.rtp_time` ticks per second."""
     @property
     def parameter_sets(self) -> bytes:
         """H.264 and H.265: parameter sets in Annex B form; empty when the camera's SDP has none."""
@@ -78,30 +78,33 @@ class Track:
 
 @final
 class Start:
-    """Where a stream with checkpoints began."""
+    """The position at which a stream started."""
 
     @property
     def kind(self) -> Literal["live", "resumed", "unknown"]:
-        """``live``: for the first time, or without checkpoints. ``resumed``: after the last frame finished with.
-        ``unknown``: live, since it cannot be known whether there was a checkpoint: Redis is away, or has lost everything, and the
-        journal has none.
+        """``live``: there was no checkpoint, or checkpoints are off.
+
+        ``resumed``: the stream continues after the last processed frame.
+
+        ``unknown``: the stream started live, but a checkpoint may exist. Redis is unreachable or has lost its data,
+        and the journal has no checkpoint.
         """
     @property
     def done(self) -> int:
-        """Resumed: frames finished with in earlier lives."""
+        """If resumed, the number of frames processed by earlier runs."""
     @property
     def after(self) -> int | None:
-        """Resumed: :attr:`Frame.rtp_time` of the last of them."""
+        """If resumed, the :attr:`Frame.rtp_time` of the last processed frame."""
     @property
     def at(self) -> float | None:
-        """Resumed: seconds since 1970 when that was taken."""
+        """If resumed, the capture time of the last processed frame, in Unix seconds."""
     @property
     def why(self) -> str | None:
-        """Unknown: what is away."""
+        """If the kind is ``unknown``, the reason why no checkpoint could be read."""
 
 @final
 class Discontinuity:
-    """A place where frames are missing, or may be."""
+    """A point in the stream where frames are or may be missing."""
 
     def __new__(
         cls,
@@ -119,23 +122,23 @@ class Discontinuity:
         """Index into ``Stream.tracks``."""
     @property
     def after(self) -> int | None:
-        """:attr:`Frame.rtp_time` of the last frame before it."""
+        """:attr:`Frame.rtp_time` of the last frame before the gap."""
     @property
     def before(self) -> int:
-        """:attr:`Frame.rtp_time` of the frame that comes next."""
+        """:attr:`Frame.rtp_time` of the first frame after the gap."""
     @property
     def lost_packets(self) -> int | None:
-        """Packets missing; ``None`` when the camera's numbering cannot tell."""
+        """The number of missing packets, or ``None`` if the sequence numbers do not reveal it."""
     @property
     def kind(self) -> Literal["lost", "unproven_switch"]:
-        """``lost``: packets that never came. ``unproven_switch``: frames may be missing or come twice."""
+        """``lost``: some packets never arrived. ``unproven_switch``: frames may be missing or repeated."""
     @property
     def seconds(self) -> float | None:
-        """How long it is: from the last frame before it to the next one. ``None`` where there was none before."""
+        """The time between the frames on either side of the gap, or ``None`` if no frame preceded it."""
 
 @final
 class Frame:
-    """One access unit: an encoded picture, or a piece of sound. In decode order. It can be pickled."""
+    """One encoded video or audio frame (an access unit). Frames arrive in decode order and can be pickled."""
 
     def __new__(
         cls,
@@ -160,45 +163,49 @@ class Frame:
         """``h264``, ``h265`` or ``other``."""
     @property
     def rtp_time(self) -> int:
-        """Ticks of the track's clock, on one time line over all moves. With B-frames it runs backwards at times."""
+        """The timestamp in ticks of the track's clock, continuous across moves. It can decrease with B-frames."""
     @property
     def wall(self) -> float | None:
-        """Seconds since 1970 when the camera took it. ``None`` until that is known: servers tell it with the first keyframe that they
-        send, also for the frames before."""
+        """The capture time in Unix seconds, or ``None`` if not known yet.
+
+        Servers send the time with their first keyframe. It then also becomes available on earlier frames.
+        """
     @property
     def received(self) -> float:
-        """Seconds since 1970 when it came here, by this machine's clock."""
+        """The arrival time in Unix seconds, according to this machine's clock."""
     @property
     def keyframe(self) -> bool:
-        """A decoder can start here."""
+        """Whether a decoder can start at this frame."""
     @property
     def data(self) -> bytes:
-        """H.264 and H.265: NAL units behind start codes (Annex B). Others: the payloads of its packets, joined."""
+        """For H.264 and H.265, the NAL units in Annex B format. For other codecs, the concatenated RTP payloads."""
     @property
     def payloads(self) -> list[bytes]:
-        """One ``bytes`` for each RTP packet; of H.264 and H.265 one for the whole frame."""
+        """One ``bytes`` per RTP packet. For H.264 and H.265, a single ``bytes`` with the whole frame."""
     @property
     def gap(self) -> Discontinuity | None:
-        """Frames that are missing right before this one."""
+        """The loss directly before this frame, if any."""
     @property
     def skipped(self) -> int:
-        """Frames of its track that were left out right before it, as ``Stream(latest=...)`` asks for."""
+        """The number of frames on this track that ``Stream(latest=...)`` skipped directly before this frame."""
     @property
     def decode_only(self) -> bool:
-        """It was handed over before, and comes again only so that a decoder can be brought to the next frame: decode it,
-        and do nothing else with it."""
+        """Whether an earlier run already processed this frame. It is repeated only because later frames reference
+        it, so decode it but do not process it again."""
     @property
     def replayed(self) -> bool:
-        """It was taken while, or shortly before, this worker was away: an earlier life may have had it already, if it
-        ended after its last checkpoint."""
+        """Whether this frame was captured while the worker was down, or shortly before. An earlier run may have
+        processed it after writing its last checkpoint."""
     @property
     def recorded(self) -> bool:
-        """It comes from a recording: ``rtp_time`` is worked out, to a few ticks; the pictures are the camera's."""
+        """Whether this frame comes from a recording. The video is unchanged, but ``rtp_time`` may be a few ticks off."""
     def done(self) -> None:
-        """This frame and all before it on its track are finished with: a worker that starts again begins after them.
-        Does nothing without checkpoints, and on other tracks than the first video track. Never waits."""
+        """Mark this frame and all earlier frames on its track as processed, so that a restart resumes after them.
+
+        This never blocks. It has an effect only with checkpoints, and only on the first video track.
+        """
     def __len__(self) -> int:
-        """Bytes of ``data``."""
+        """Return the size of ``data`` in bytes."""
 
 @final
 class Bell:

@@ -1,4 +1,4 @@
-"""One camera's stream, for ``for``, ``async for``, ``with`` and ``async with``."""
+"""The :class:`Stream` class, which wraps the native source for synchronous and asyncio use."""
 
 from __future__ import annotations
 
@@ -15,88 +15,94 @@ from ._native import Bell, Closed, Discontinuity, Frame, Source, Start, Track
 from ._native import serve_metrics as _serve_metrics
 
 if TYPE_CHECKING:
-    from typing_extensions import Self  # noqa: UP035, since Python 3.10 has none
+    from typing_extensions import Self  # noqa: UP035, Python 3.10 lacks typing.Self
 
-    from .pictures import Picture, _Look
+    from .pictures import Picture, _Snapshotter
 
 _log = logging.getLogger("mtxfleet")
 
 _Item = TypeVar("_Item")
 
-#: Seconds behind its camera that a program may be which asks for the latest, and does not say more.
+#: The maximum lag behind the camera with ``latest=True``, in seconds.
 _LATEST = 1.0
 
-# Seconds after which an asynchronous reader lets others run though it need not wait.
-_TURN = 0.01
+# An asynchronous reader yields to the event loop at least this often, in seconds.
+_YIELD_INTERVAL = 0.01
 
 
 @dataclass(frozen=True)
 class Checkpoints:
-    """When frames count as finished with, and how often that is written.
+    """Controls when frames count as processed and how often the checkpoint is written.
 
-    A worker that starts again, under the same name, gets exactly the frames after the last one that it had finished with:
-    from the recording first (``frame.replayed``), then live, without a seam.
+    A worker that restarts under the same name receives exactly the frames after its checkpoint. They come from the
+    recording first (``frame.replayed``) and then from the live stream, with no gap in between.
     """
 
-    #: Only ``frame.done()`` finishes a frame. Otherwise a frame is finished with once the next one is asked for, and the
-    #: last one when the stream is closed; not when an exception leaves ``with stream:``, which may be of its processing.
+    #: If true, only ``frame.done()`` marks a frame as processed. Otherwise, requesting the next frame or closing the
+    #: stream does. If an exception leaves ``with stream:``, the current frame is not marked.
     explicit: bool = False
-    #: Written when so many frames were finished with since the last time ...
+    #: Write the checkpoint after this many processed frames.
     every_frames: int = 25
-    #: ... or one was, and so many seconds have passed.
+    #: Also write the checkpoint after this many seconds, if any frame was processed.
     every: float = 1.0
-    #: Folder of the journal, a small file for each worker and stream: what Redis misses while it is away.
+    #: The directory for local checkpoints (one small file per worker and stream), which cover Redis outages.
     journal: str | os.PathLike[str] | None = None
 
 
 class Stream:
-    """Frames of one camera, each once and in order.
+    """The frames of one camera, each delivered once and in order.
 
-    ``stream`` is the camera's path on the servers, such as ``cam1`` or ``site/cam1``; ``worker`` this program's own name,
-    the same after a restart, which no other running program has. What is not given is taken from the environment:
+    ``stream`` is the camera's path on the servers, such as ``cam1`` or ``site/cam1``. ``worker`` is this program's
+    name. It must be unique among running programs and stay the same across restarts.
 
-    ================  ========================  ===================================================================
-    argument          environment               what it is
-    ================  ========================  ===================================================================
-    ``url``           ``MTXFLEET_URL``          the load balancer, without the stream: ``rtsp://live.example:9554``
-    ``cluster``       ``MTXFLEET_CLUSTER``      the fleet's name, as in its agents' configuration
-    ``redis``         ``MTXFLEET_REDIS``        ``redis://host:port``, for reports and checkpoints
-    ``agents``        ``MTXFLEET_AGENTS``       some agents' ``http://host:port``, comma-separated: who tell of drains
-    ``worker_token``  ``MTXFLEET_WORKER_TOKEN`` the bearer token of workers' reports, and of recordings
-    ================  ========================  ===================================================================
+    These arguments default to environment variables:
 
-    ``redis_authority`` is a PEM file of the authorities to trust behind ``rediss://``, instead of this machine's own. Give
-    ``agents`` beside ``redis``: orders from Redis lead only to nodes that an agent knows, and else through ``url``.
+    ================  =========================  ===================================================================
+    argument          environment variable       meaning
+    ================  =========================  ===================================================================
+    ``url``           ``MTXFLEET_URL``           the load balancer, without a path: ``rtsp://live.example:9554``
+    ``cluster``       ``MTXFLEET_CLUSTER``       the cluster name from the agents' configuration
+    ``redis``         ``MTXFLEET_REDIS``         ``redis://host:port``, for reports and checkpoints
+    ``agents``        ``MTXFLEET_AGENTS``        comma-separated ``http://host:port`` of agents, for drain notices
+    ``worker_token``  ``MTXFLEET_WORKER_TOKEN``  the bearer token for sending reports and reading recordings
+    ================  =========================  ===================================================================
 
-    ``via``: ``"direct"`` when this machine reaches the servers' own addresses, ``"stable-url"`` when it sees only the load
-    balancer. ``user`` and ``password`` are RTSP's; a JSON web token is a password, and needs no user. Behind ``rtsps://`` this
-    machine's authorities are trusted, or those in the PEM file ``authority``, or only the certificate with the SHA-256
-    ``fingerprint``.
+    Set ``agents`` even if you use ``redis``. A move command from Redis is followed only to a node that an agent
+    confirms. Otherwise the worker reconnects through ``url``.
 
-    ``password_file`` and ``worker_token_file`` hold these alone, and are read again for each connection: for a program that
-    runs on while they are renewed.
+    Connection:
 
-    ``checkpoints``: ``True``, or :class:`Checkpoints` with settings. They need ``redis``, a journal, or both.
-    ``redundancy=2`` reads over two servers at all times, so that the crash of one costs no pause; it needs ``agents``.
-    With ``recordings`` (and ``agents`` and ``worker_token``) frames that no connection brings are read from the recording.
+    * ``via``: ``"direct"`` if this machine can reach the nodes, ``"stable-url"`` if it reaches only the load balancer.
+    * ``user``, ``password``: RTSP credentials. Pass a JSON Web Token as the password, without a user.
+    * ``password_file``, ``worker_token_file``: files that contain only the secret. They are read for each connection,
+      so you can rotate secrets without a restart.
+    * ``authority``: a PEM file of CA certificates to trust for ``rtsps://`` instead of the system's.
+    * ``fingerprint``: the SHA-256 fingerprint of the only certificate to trust for ``rtsps://``.
+    * ``redis_authority``: a PEM file of CA certificates to trust for ``rediss://`` instead of the system's.
 
-    ``latest``: newest first, for a program that may be slower than its camera. Frames are left out, so that what it gets is at
-    most so many seconds older than the newest one (``True``: 1); ``frame.skipped`` tells how many. It goes on at keyframes, which
-    a decoder needs. Recordings are not read then, and there are no checkpoints. Otherwise every frame comes, however late.
+    Delivery:
 
-    ``on_discontinuity`` is called with each :class:`Discontinuity`, before the frame after it is given, in the thread that
-    asks for it. ``buffer`` frames (1 to 65,536) wait for a program that is behind; then reading pauses.
+    * ``checkpoints``: ``True`` or a :class:`Checkpoints`. Requires ``redis``, a journal, or both.
+    * ``redundancy``: 2 reads from two nodes at all times, so that a crash causes no pause. Requires ``agents``.
+    * ``recordings``: fill gaps from recordings. Requires ``agents`` and ``worker_token``.
+    * ``latest``: skip ahead to a keyframe when the program falls more than this many seconds behind (``True`` means 1).
+      ``frame.skipped`` counts the skipped frames. Recordings and checkpoints are not available in this mode. By
+      default every frame is delivered, however late.
+    * ``on_discontinuity``: called with each :class:`Discontinuity` before the next frame, in the reading thread.
+    * ``buffer``: how many frames (1 to 65,536) are queued for a slow program before reading pauses.
 
-    Times are in seconds: ``open_timeout`` for the first frame, and three times that once a server has the stream, for slow
-    cameras; ``leg_timeout`` and ``cover_timeout`` for a new connection in a move; after ``silence_timeout`` without a packet a
-    connection counts as dead; for ``recording_timeout`` live frames wait for what a recording still has to give;
-    ``give_up_after`` without any connection the stream ends (``None``: never).
+    Timeouts, in seconds:
 
-    The connection is made when the stream is first used; until then it can be pickled, for datasets, queues and processes. A
-    stream is of the process that opened it: after a fork it raises ``RuntimeError``. One that was closed raises :class:`Closed`
-    when it is used anew.
+    * ``open_timeout``: for the first frame. It is tripled once a server has the stream, to allow for slow cameras.
+    * ``leg_timeout``, ``cover_timeout``: for a new connection to start playing, and to take over, during a move.
+    * ``silence_timeout``: a connection that receives no packets for this long is considered dead.
+    * ``recording_timeout``: how long live frames wait for missing frames to be read from a recording.
+    * ``give_up_after``: end the stream after this long without a connection. ``None`` retries forever.
 
-    Raises ``ValueError`` with everything that is wrong with the arguments.
+    The stream connects on first use. Until then it can be pickled, for example to pass it to another process. An open
+    stream raises ``RuntimeError`` in a forked child, and a closed stream raises :class:`Closed`.
+
+    Raises ``ValueError`` listing all invalid arguments.
     """
 
     def __init__(
@@ -140,8 +146,8 @@ class Stream:
         self._checkpoints = rules is not None
         self._automatic = rules is not None and not rules.explicit
         self._given: Frame | None = None
-        #: The decoder of :meth:`picture`, while no frame has gone elsewhere.
-        self._look: _Look | None = None
+        #: The decoder state of :meth:`picture`. It is discarded when a frame is read by any other method.
+        self._snapshotter: _Snapshotter | None = None
         self._options: dict[str, Any] = {
             "stream": stream,
             "worker": worker,
@@ -174,42 +180,42 @@ class Stream:
         self._source = Source(self._options)
 
     def open(self) -> Self:
-        """Waits until the stream is open.
+        """Open the stream and wait until it is ready. Iteration does this automatically.
 
-        Raises :class:`NotOpened`, and :class:`CheckpointError` when the checkpoint cannot be used. Not needed before
-        iteration, which opens it.
+        Raises :class:`NotOpened` on timeout, and :class:`CheckpointError` if the checkpoint cannot be used.
         """
-        self._refuse_when_over()
+        self._raise_if_closed()
         self._source.open()
         return self
 
     def picture(
         self, format: str = "bgr24", *, size: tuple[int, int] | None = None, timeout: float | None = None
     ) -> Picture:
-        """One look: the newest picture that there is, decoded. Needs ``pip install mtxfleet[av]``.
+        """Return the newest picture, decoded. Needs ``pip install mtxfleet[av]``.
 
-        The stream stays open, and goes on after it. Who looks now and then opens it with ``latest``, or the frames since the last
-        look wait, and are decoded first. Raises ``TimeoutError`` after ``timeout`` seconds, with nothing lost, and the errors of
-        iteration.
+        The stream stays open. If you call this only occasionally, open the stream with ``latest``. Otherwise all frames
+        since the previous call are queued and must be decoded first.
+
+        Raises the same errors as iteration, and ``TimeoutError`` after ``timeout`` seconds. A timeout loses no frames.
         """
-        from .pictures import _Look
+        from .pictures import _Snapshotter
 
-        self._refuse_when_over()
-        self._look = self._look or _Look(self)
-        return self._look.at(format, size, timeout)
+        self._raise_if_closed()
+        self._snapshotter = self._snapshotter or _Snapshotter(self)
+        return self._snapshotter.at(format, size, timeout)
 
     async def apicture(self, format: str = "bgr24", *, size: tuple[int, int] | None = None) -> Picture:
-        """The same for asyncio; decoding runs in the event loop's thread. A wait that is cancelled loses nothing."""
-        from .pictures import _Look
+        """Like :meth:`picture`, for asyncio. Decoding runs in the event loop's thread. Cancelling loses no frames."""
+        from .pictures import _Snapshotter
 
-        self._refuse_when_over()
-        self._look = self._look or _Look(self)
-        return await self._look.aat(format, size)
+        self._raise_if_closed()
+        self._snapshotter = self._snapshotter or _Snapshotter(self)
+        return await self._snapshotter.aat(format, size)
 
     def next(self, timeout: float | None = None) -> Frame | None:
-        """The next frame; ``None`` once the stream was closed.
+        """Return the next frame, or ``None`` if the stream is closed.
 
-        Raises ``TimeoutError`` after ``timeout`` seconds, with nothing lost, and the errors of iteration.
+        Raises the same errors as iteration, and ``TimeoutError`` after ``timeout`` seconds. A timeout loses no frames.
         """
         until = None if timeout is None else time.monotonic() + timeout
         while True:
@@ -220,42 +226,42 @@ class Stream:
                 timeout = max(0.0, until - time.monotonic())
 
     def __iter__(self) -> Iterator[Frame]:
-        """Frames until the stream is closed.
+        """Iterate over frames until the stream is closed.
 
-        Raises :class:`NotOpened`, :class:`Gone`, :class:`CheckpointError`, and :class:`TracksChanged` when the camera's
-        settings were changed. :class:`Closed` when the stream was closed before.
+        Raises :class:`NotOpened`, :class:`Gone` or :class:`CheckpointError` on failure, :class:`TracksChanged` if the
+        camera's settings change, and :class:`Closed` if the stream is already closed.
         """
-        self._refuse_when_over()
+        self._raise_if_closed()
         return self._frames()
 
     def events(self) -> Iterator[Frame | Discontinuity]:
-        """Frames, and each :class:`Discontinuity` as an item of its own before the frame after it."""
-        self._refuse_when_over()
+        """Iterate over frames and gaps. Each :class:`Discontinuity` is yielded before the frame that follows it."""
+        self._raise_if_closed()
         return self._items()
 
     def __aiter__(self) -> AsyncIterator[Frame]:
-        """The same as iteration, for asyncio. A wait that is cancelled loses no frame, and the next one goes on."""
-        self._refuse_when_over()
+        """Iterate over frames with asyncio. Cancelling a wait loses no frames, and iteration can continue."""
+        self._raise_if_closed()
         return _Cancellable(self._aframes)
 
     def aevents(self) -> AsyncIterator[Frame | Discontinuity]:
-        """The same as :meth:`events`, for asyncio."""
-        self._refuse_when_over()
+        """Like :meth:`events`, for asyncio."""
+        self._raise_if_closed()
         return _Cancellable(self._aitems)
 
     def close(self) -> None:
-        """Closes the connections and sends the last reports and the last checkpoint; a few seconds at most."""
+        """Close the connections and send the final reports and checkpoint. This takes at most a few seconds."""
         self._finish()
         self._source.close()
 
     async def aclose(self) -> None:
-        """The same for asyncio."""
+        """Like :meth:`close`, for asyncio."""
         self._finish()
         await self._until(self._source.close_async)
 
     @property
     def tracks(self) -> list[Track]:
-        """The tracks, in the order that ``Frame.track`` counts; the same over all moves."""
+        """The stream's tracks, indexed by ``Frame.track``. They stay the same across moves."""
         return self._source.tracks
 
     @property
@@ -271,7 +277,7 @@ class Stream:
 
     @property
     def metrics(self) -> dict[str, float]:
-        """The figures of :func:`mtxfleet.metrics_text` for this stream, such as ``behind_seconds``."""
+        """This stream's values of the metrics in :func:`mtxfleet.metrics_text`, such as ``behind_seconds``."""
         return self._source.metrics
 
     @property
@@ -281,7 +287,7 @@ class Stream:
 
     @property
     def leg(self) -> str | None:
-        """Id of the connection that delivers now; ``None`` while none does."""
+        """The ID of the connection that currently delivers frames, or ``None`` if there is none."""
         return self._source.leg
 
     def __enter__(self) -> Self:
@@ -293,7 +299,7 @@ class Stream:
         self.close()
 
     async def __aenter__(self) -> Self:
-        self._refuse_when_over()
+        self._raise_if_closed()
         await self._until(self._source.open_async)
         return self
 
@@ -309,25 +315,25 @@ class Stream:
 
     def __getstate__(self) -> dict[str, Any]:
         if not self._source.is_fresh:
-            raise TypeError(f"{self!r} is open: only a stream that was not used yet can be pickled or copied")
+            raise TypeError(f"{self!r} is open: only an unused stream can be pickled or copied")
         return {name: value for name, value in self.__dict__.items() if name != "_source"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
         self._source = Source(self._options)
 
-    def _refuse_when_over(self) -> None:
+    def _raise_if_closed(self) -> None:
         if self._source.is_over:
-            raise Closed(f"{self.name}: this stream was closed, or has ended; make another one")
+            raise Closed(f"{self.name}: this stream was closed or has ended; create a new one")
 
     def _prefer_newest(self, seconds: float) -> None:
-        """As ``latest`` does, where nothing else was asked for and it is not too late."""
+        """Enable ``latest``, unless the stream is already open or was created with ``latest`` or checkpoints."""
         if self._source.is_fresh and self._options["latest"] is None and not self._checkpoints:
             self._options["latest"] = seconds
             self._source = Source(self._options)
 
     def _frames(self, decodes: bool = False) -> Iterator[Frame]:
-        """``decodes``: for who wants the newest picture, and decodes up to it."""
+        """Yield frames. Set ``decodes`` if the caller decodes its way to the newest picture."""
         while (item := self._item(decodes=decodes)) is not None:
             if not isinstance(item, Discontinuity):
                 yield item
@@ -341,7 +347,7 @@ class Stream:
         return self._noted(self._source.next(timeout, decodes))
 
     def _now(self, decodes: bool) -> Frame | Discontinuity | None:
-        """What has come already, if anything. Raises the errors of iteration."""
+        """Return a queued item without waiting, or ``None``. Raises the same errors as iteration."""
         return self._noted(self._source.now(decodes))
 
     async def _aframes(self, decodes: bool = False) -> AsyncGenerator[Frame, None]:
@@ -368,13 +374,13 @@ class Stream:
         while item is None:
             await watched.until(lambda bell: self._source.ready_async(bell, decodes))
             item = self._source.take()
-            # Or another task took it.
+            # No item means that the stream has ended or that another task took the item.
             if self._source.is_over:
                 break
         return self._noted(item)
 
     async def _until(self, begin: Callable[[Bell], bool]) -> None:
-        # A task that closes the stream may wait beside one that reads it: each has a bell of its own.
+        # Each wait needs its own bell, because one task may close the stream while another reads it.
         watched = _Watched()
         try:
             await watched.until(begin)
@@ -393,16 +399,16 @@ class Stream:
         return item
 
     def _in_pictures(self) -> bool:
-        """Pictures, and no longer frames, are what is finished with when the next is asked for; whether they are."""
+        """Turn off automatic acknowledgement of frames, so the caller can do it per picture. Return whether it was on."""
         automatic, self._automatic = self._automatic, False
         return automatic
 
     def _finish_before(self, decodes: bool) -> None:
-        """Who asks for the next frame has finished with the one before."""
+        """Acknowledge the previous frame, because the application is requesting the next one."""
         self._finish()
         if not decodes:
-            # Its decoder misses what goes elsewhere.
-            self._look = None
+            # The decoder of picture() will miss this frame, so its state becomes invalid.
+            self._snapshotter = None
 
     def _finish(self) -> None:
         if self._given is not None:
@@ -411,7 +417,7 @@ class Stream:
 
 
 class _Cancellable(AsyncIterator[_Item]):
-    """An async generator ends when a wait in it is cancelled, by a timeout for one: then another goes on."""
+    """Recreates an async generator after cancellation (such as a timeout), which would otherwise end it."""
 
     def __init__(self, begin: Callable[[], AsyncIterator[_Item]]) -> None:
         self._begin = begin
@@ -426,7 +432,7 @@ class _Cancellable(AsyncIterator[_Item]):
 
 
 class _Watched:
-    """A bell that the event loop watches all along: beginning to and ending it costs more than a frame does."""
+    """Keeps a bell registered with the event loop across waits. Registering it costs more than handling a frame."""
 
     def __init__(self) -> None:
         self._bell: Bell | None = None
@@ -435,8 +441,8 @@ class _Watched:
         self._turned = 0.0
 
     async def give_way(self) -> None:
-        """Lets the loop's other tasks run, also where the next frame is there already, as it is for who is slower than its camera."""
-        if self._loop.time() - self._turned > _TURN:
+        """Yield to the event loop periodically. A slow reader never has to wait and would starve other tasks."""
+        if self._loop.time() - self._turned > _YIELD_INTERVAL:
             await asyncio.sleep(0)
             self._turned = self._loop.time()
 
@@ -450,7 +456,7 @@ class _Watched:
             self._rung = self._loop.create_future()
             await self._rung
         except BaseException:
-            # Cancelled, for one: a bell that may still ring is of no use for the next wait.
+            # After cancellation the bell may still ring, so the next wait cannot reuse it.
             self.close()
             raise
 
@@ -464,9 +470,9 @@ class _Watched:
             return
         rung = self._rung if self._rung is not None and not self._rung.done() else None
         try:
-            # Also when nobody waits: heard, or it would go on ringing.
+            # Read the bell even if no task is waiting, or its socket would stay readable.
             over = self._bell.answer()
-        except Exception as error:  # noqa: BLE001, since whoever waits gets it
+        except Exception as error:  # noqa: BLE001, re-raised in the waiting task
             if rung is not None:
                 rung.set_exception(error)
             return
@@ -475,8 +481,8 @@ class _Watched:
 
 
 def serve_metrics(port: int = 0, host: str = "127.0.0.1") -> int:
-    """Answers every HTTP request at ``host:port`` with :func:`mtxfleet.metrics_text`, until the process ends.
+    """Serve :func:`mtxfleet.metrics_text` over HTTP at ``host:port`` until the process exits.
 
-    Gives the port, which the system chooses for 0. Raises ``OSError`` when it cannot be had.
+    Returns the port. If ``port`` is 0, the system chooses one. Raises ``OSError`` if the port cannot be bound.
     """
     return _serve_metrics(host, port)

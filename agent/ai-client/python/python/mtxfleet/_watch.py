@@ -1,4 +1,4 @@
-"""Many cameras in one loop."""
+"""The :func:`watch` function, which delivers batches of pictures from many cameras in one loop."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from ._stream import Checkpoints, Stream
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
-    from typing_extensions import Self, Unpack  # noqa: UP035, since Python 3.10 has none
+    from typing_extensions import Self, Unpack  # noqa: UP035, Python 3.10 lacks these in typing
 
     from ._decoder import Picture
 
-#: A camera whose frames wait for so many seconds goes on at its newest keyframe, where only the newest picture is wanted.
+#: In newest mode, a camera skips to its newest keyframe when its frames have been queued for this many seconds.
 _LATEST = 0.3
 
-#: Seconds: a camera that is off is waited for.
-_EVER = 1e9
+#: An effectively infinite open timeout in seconds, so that a watch waits for cameras that are offline.
+_FOREVER = 1e9
 
 
 class Options(TypedDict, total=False):
-    """What :class:`mtxfleet.Stream` takes as well."""
+    """The options that :func:`watch` passes to each :class:`mtxfleet.Stream`."""
 
     url: str | None
     cluster: str | None
@@ -57,14 +57,14 @@ class Options(TypedDict, total=False):
 
 
 class Batch(Sequence["Picture"]):
-    """Pictures of several cameras, and all of them as one array."""
+    """A sequence of pictures from several cameras. ``images`` stacks them into one array."""
 
     def __init__(self, pictures: tuple[Picture, ...]) -> None:
         self._pictures = pictures
 
     @cached_property
     def images(self) -> NDArray[Any]:
-        """Pictures x height x width x 3, 8 bits each (without the last for ``gray``)."""
+        """An 8-bit array of shape (pictures, height, width, 3). The ``gray`` format omits the last dimension."""
         import numpy as np
 
         return np.stack([picture.image for picture in self._pictures])
@@ -80,7 +80,7 @@ class Batch(Sequence["Picture"]):
         return len(self._pictures)
 
     def done(self) -> None:
-        """Every picture in it is finished with, and all before them: for ``Checkpoints(explicit=True)``."""
+        """Mark these and all earlier pictures as processed. Use this with ``Checkpoints(explicit=True)``."""
         for picture in self._pictures:
             picture.done()
 
@@ -89,21 +89,21 @@ class Batch(Sequence["Picture"]):
 
 
 class Watch:
-    """What :func:`watch` gives: batches, for ``for`` and ``async for``. Closed when it is no longer used, or by ``with``."""
+    """A sync and async iterator of batches, returned by :func:`watch`. Use ``with`` or ``close()`` to close it."""
 
     def __init__(self, crew: Crew) -> None:
         self._crew = crew
         self._asked: asyncio.Future[tuple[Picture, ...] | None] | None = None
-        #: Closes it. Also when this object is gone, or the program ends.
+        #: Closes the watch. This also happens on garbage collection and at program exit.
         self.close: Callable[[], object] = weakref.finalize(self, crew.close)
 
     @property
     def streams(self) -> dict[str, Stream]:
-        """The cameras that are watched now, by name, for their ``state``, ``counters`` and ``metrics``."""
+        """The currently watched streams by name. Use them to read ``state``, ``counters`` and ``metrics``."""
         return {camera.name: camera.stream for camera in self._crew.cameras}
 
     def __iter__(self) -> Iterator[Batch]:
-        """Batches until it is closed. Raises :class:`Closed` when it was closed before."""
+        """Iterate over batches until the watch is closed. Raises :class:`Closed` if it is already closed."""
         return _Loop(self)
 
     def __next__(self) -> Batch:
@@ -116,11 +116,11 @@ class Watch:
         return _Loop(self)
 
     async def __anext__(self) -> Batch:
-        """A wait that is cancelled loses nothing: the next one gets what it would have had."""
+        """Return the next batch. If the wait is cancelled, the next call returns that batch instead."""
         if self._asked is None:
             self._asked = _in_thread(self._crew.next)
         asked = self._asked
-        # Cancelled, this leaves it as it is, also where it is done by then.
+        # Unlike a plain await, asyncio.wait leaves the future and its result intact when cancelled.
         await asyncio.wait([asked])
         self._asked = None
         if (pictures := asked.result()) is None:
@@ -143,7 +143,7 @@ class Watch:
 
 
 class _Loop(Iterator[Batch], AsyncIterator[Batch]):
-    """Ends when its watch is closed, also between two batches: in the loop's body, by a signal or by another thread."""
+    """An iterator that stops cleanly when its watch is closed by the loop body, a signal handler or another thread."""
 
     def __init__(self, watch: Watch) -> None:
         watch._crew.refuse_when_over()
@@ -176,31 +176,34 @@ def watch(
     batch: int = 32,
     **options: Unpack[Options],
 ) -> Watch:
-    """The newest pictures of many cameras, as one array ready for a model. Needs ``pip install mtxfleet[av]``.
+    """Iterate over the newest pictures of many cameras, batched for a model. Needs ``pip install mtxfleet[av]``.
 
     for batch in mtxfleet.watch("site/*", size=(640, 360), fps=5):
         for picture, boxes in zip(batch, model(batch.images)):
             print(picture.stream, picture.wall, picture.skipped, boxes)
 
-    ``streams`` are names, or patterns such as ``site/*``: these follow the fleet's own list, by ``agents``. A batch has the newest
-    picture of each camera that has a new one, ``fps`` times a second at most, else as soon as there is one. A program that is slower
-    gets newer pictures, and no queue. A camera that is away is waited for, and holds up nobody.
+    ``streams`` are stream names or patterns such as ``site/*``. Patterns require ``agents`` and follow cameras as they
+    are added and removed. All cameras are opened concurrently and decoded in threads.
 
-    ``checkpoints``, or ``latest=False``: every picture instead, each once and in order, up to ``batch`` at a time; ``fps`` are then those
-    of each camera, by its own time. With ``checkpoints=True`` a batch is finished with when the next one is asked for; with
-    ``Checkpoints(explicit=True)`` when :meth:`Batch.done` is called. ``worker`` is then this program's own name, as for
-    :class:`Stream`, which has all other ``options``.
+    By default, a batch contains the newest picture of every camera that has a new one. Batches arrive as soon as
+    possible, but at most ``fps`` times per second. A slow program skips pictures instead of building up a queue. An
+    offline camera does not delay the others, and is included again when it returns.
 
-    ``keyframes``, ``hardware`` and ``format`` are those of :func:`mtxfleet.pictures.pictures`. All cameras are opened at once, and
-    decoded in threads. Raises ``ValueError`` with what is wrong with the arguments, and :class:`CheckpointError`.
+    With ``checkpoints`` or ``latest=False``, every picture is delivered once and in order, up to ``batch`` at a time.
+    ``fps`` then applies to each camera's own clock, and ``worker`` is required (see :class:`Stream`). With
+    ``checkpoints=True``, requesting a batch marks the previous batch as processed. With ``Checkpoints(explicit=True)``,
+    call :meth:`Batch.done`.
+
+    See :func:`mtxfleet.pictures.pictures` for ``keyframes``, ``hardware`` and ``format``, and :class:`Stream` for the
+    other ``options``. Raises ``ValueError`` for invalid arguments, and :class:`CheckpointError`.
     """
     from .pictures import Wanted
 
     newest = not checkpoints if latest is None else latest
     if worker is None and not newest:
-        raise ValueError("worker: give this program's own name, the same after a restart, to get every picture once")
+        raise ValueError("worker: required to receive every picture; use a unique name that survives restarts")
     if batch < 1:
-        raise ValueError(f"batch: {batch}; the most pictures to get at once, 1 or more")
+        raise ValueError(f"batch: {batch} is invalid; the maximum batch size must be at least 1")
     wanted = Wanted(format, fps=fps, keyframes=keyframes, size=size, hardware=hardware, threads=1)
 
     def open_stream(name: str) -> Stream:
@@ -209,7 +212,7 @@ def watch(
             worker or _own_name(),
             checkpoints=checkpoints,
             latest=_LATEST if newest else False,
-            open_timeout=_EVER,
+            open_timeout=_FOREVER,
             **options,
         )
 
@@ -218,7 +221,7 @@ def watch(
 
 
 def _own_name() -> str:
-    """Of a program that need not be known again."""
+    """Generate a worker name for a program that does not need a stable name across restarts."""
     allowed = (
         letter if letter.isalnum() and letter.isascii() else "-" for letter in Path(sys.argv[0]).stem or "python"
     )
@@ -226,7 +229,7 @@ def _own_name() -> str:
 
 
 def _in_thread(function: Callable[[], Any]) -> asyncio.Future[Any]:
-    """In a thread of its own, which a program may end without."""
+    """Run ``function`` in a daemon thread, which does not block program exit."""
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[Any] = loop.create_future()
 
@@ -242,7 +245,7 @@ def _in_thread(function: Callable[[], Any]) -> asyncio.Future[Any]:
         result, error = None, None
         try:
             result = function()
-        except BaseException as raised:  # noqa: BLE001, since whoever waits gets it
+        except BaseException as raised:  # noqa: BLE001, re-raised in the waiting task
             error = raised
         if not loop.is_closed():
             loop.call_soon_threadsafe(settle, result, error)

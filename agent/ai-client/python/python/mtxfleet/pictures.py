@@ -1,12 +1,12 @@
-"""Decoded pictures of one camera, with ``pip install mtxfleet[av]``.
+"""Decodes the video of one camera into numpy arrays. Needs ``pip install mtxfleet[av]``.
 
 from mtxfleet import Stream
 from mtxfleet.pictures import pictures
 
 for picture in pictures(Stream("cam1", worker="anpr-1"), latest=True, size=(640, 360)):
-    detect(picture.image)           # numpy, height x width x 3, BGR as OpenCV has it
+    detect(picture.image)           # numpy, height x width x 3, BGR as in OpenCV
 
-Many cameras in one loop: :func:`mtxfleet.watch`.
+To read many cameras in one loop, use :func:`mtxfleet.watch`.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from ._stream import Stream
 
 __all__ = ["Decoder", "Picture", "apictures", "pictures"]
 
-#: Seconds behind the camera from which on even decoding leaves frames out, where only the newest picture is wanted. Decoding is many
-#: times faster than a camera on most machines: what came while a program was busy is decoded in a moment.
-_DECODES_WITHIN = 5.0
+#: With ``latest``, frames are skipped without decoding once the lag exceeds this many seconds. A smaller backlog is
+#: decoded, because most machines decode many times faster than real time.
+_MAX_DECODE_LAG = 5.0
 
-#: Seconds after which a picture is given though newer frames wait: where decoding is slower than the camera they always do. What came
-#: since the last keyframe, 20 s of it at worst, is mostly decoded by then.
-_CATCHES_UP_WITHIN = 5.0
+#: A picture is delivered after this many seconds even if newer frames are queued, which is always so when decoding is
+#: slower than the camera. This is usually enough to decode everything since the last keyframe (at worst 20 s).
+_CATCH_UP_TIMEOUT = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """Which pictures, and how they are made. Raises ``ValueError`` for what cannot be."""
+    """Options for selecting and decoding pictures. Raises ``ValueError`` for invalid values."""
 
     format: str = "bgr24"
     track: int | None = None
@@ -48,11 +48,11 @@ class Wanted:
 
     def __post_init__(self) -> None:
         if self.every < 1:
-            raise ValueError(f"every: {self.every}; 1 for all pictures, 5 for one of five")
+            raise ValueError(f"every: {self.every} is invalid; use 1 for all pictures or 5 for one in five")
         if self.fps is not None and not 0 < self.fps < float("inf"):
-            raise ValueError(f"fps: {self.fps}; pictures a second, such as 5 or 0.1")
+            raise ValueError(f"fps: {self.fps} is invalid; use a positive rate such as 5 or 0.1")
         if self.size is not None and (len(self.size) != 2 or min(self.size) < 1):
-            raise ValueError(f"size: {self.size}; width and height, such as (640, 360)")
+            raise ValueError(f"size: {self.size} is invalid; use a width and height such as (640, 360)")
 
     def decoder(self, codec: str, checkpoints: bool) -> Decoder:
         return Decoder(
@@ -67,7 +67,7 @@ class Wanted:
 
 
 class Choice:
-    """Which pictures of a stream are given, and what was passed over before each."""
+    """Selects the pictures of a stream to deliver, and counts the pictures skipped before each."""
 
     def __init__(self, stream: Stream, wanted: Wanted) -> None:
         self._track = _video(stream, wanted.track)
@@ -76,35 +76,35 @@ class Choice:
         self.decoder = wanted.decoder(stream.tracks[self._track].codec, stream._checkpoints)
         self._clock_rate = stream.tracks[self._track].clock_rate
         self._newest: Decoded | None = None
-        #: Pictures since the one chosen last; the first is chosen at once.
+        #: The number of pictures since the last selected one. The initial value selects the first picture.
         self._since = wanted.every - 1
-        #: That one's part of time, of which there are ``fps`` in a second. They begin alike in each life of a worker.
+        #: The time slot (1 / ``fps`` seconds) of the last selected picture. Slots are the same across restarts.
         after = stream.start.after
         self._part = None if after is None else self._part_of(after)
-        #: What is missing since then.
+        #: The longest gap since the last selected picture.
         self._gap: Discontinuity | None = None
-        #: The place of the one given last.
+        #: The stream position of the last delivered picture.
         self._given = 0
-        #: Since when there is a picture to give, and newer frames wait.
+        #: The time since which a picture has been held back because newer frames are queued.
         self._due: float | None = None
 
     def of(self, frame: Frame) -> Iterator[Picture]:
-        """The pictures to be given now that this frame has come."""
+        """Decode a frame and yield the pictures that should be delivered now."""
         for decoded in self.due(frame):
             if self._wanted.latest:
                 self._newest = decoded
             else:
                 yield self.given(decoded)
-        # Also after a frame of another track, which may be the last that waits.
+        # Check this for frames of other tracks too, because such a frame may be the last in the queue.
         if self._newest is not None:
             now = time.monotonic()
             self._due = self._due or now
-            if now - self._due > _CATCHES_UP_WITHIN or not self._stream._source.has_more():
+            if now - self._due > _CATCH_UP_TIMEOUT or not self._stream._source.has_more():
                 newest, self._newest, self._due = self._newest, None, None
                 yield self.given(newest)
 
     def due(self, frame: Frame) -> Iterator[Decoded]:
-        """Those that may be chosen."""
+        """Decode a frame and yield the pictures that ``every`` and ``fps`` allow."""
         if frame.track != self._track:
             return
         for decoded in self.decoder._decode(frame):
@@ -123,7 +123,7 @@ class Choice:
         return self.picture(self.chosen(decoded))
 
     def picture(self, decoded: Decoded, image: Any = None) -> Picture:
-        # Before the first, nobody misses any.
+        # Frames before the first picture do not count as skipped.
         skipped = decoded.place - self._given - 1 if self._given else 0
         self._given = decoded.place
         return self.decoder.picture(decoded, skipped, self._stream.name, image)
@@ -145,20 +145,23 @@ def pictures(
     size: tuple[int, int] | None = None,
     hardware: str | None = None,
 ) -> Iterator[Picture]:
-    """Decoded pictures of a stream's first video track, or of ``track``; the stream is closed at the end.
+    """Iterate over the decoded pictures of the first video track, or of ``track``. Closes the stream at the end.
 
-    ``latest``: always the newest picture, for a program that may be slower than the camera: what came meanwhile is decoded and passed
-    over. ``fps=5``: at most five a second, by the camera's own time. ``every=5``: one of five. ``keyframes``: only those, which takes
-    a fraction of the work. All can be combined, and ``picture.skipped`` tells how many were passed over.
+    These options reduce the number of pictures and can be combined. ``picture.skipped`` counts the skipped pictures.
 
-    ``size=(640, 360)``: scaled to that width and height. ``hardware="auto"``: decoded by a graphics processor, where PyAV finds one
-    that can; or by what FFmpeg calls ``"cuda"``, ``"vaapi"``, ...
+    * ``latest=True``: always deliver the newest picture. Use this if your program may be slower than the camera.
+    * ``fps=5``: deliver at most five pictures per second of camera time.
+    * ``every=5``: deliver every fifth picture.
+    * ``keyframes=True``: decode only keyframes, which takes much less CPU.
 
-    With ``Stream(checkpoints=True)`` a picture is finished with when the next one is asked for; with
-    ``Checkpoints(explicit=True)`` when :meth:`Picture.done` is called.
+    ``size=(640, 360)`` scales pictures to that width and height. ``hardware="auto"`` decodes on a GPU if PyAV finds a
+    suitable one. You can also name an FFmpeg device type, such as ``"cuda"`` or ``"vaapi"``.
 
-    The wheel's own work holds no GIL, and PyAV releases it while it decodes and scales, so that several streams in threads run
-    side by side. Raises what iterating over the stream raises, and ``ValueError`` where there is no H.264 or H.265 to decode.
+    With ``Stream(checkpoints=True)``, requesting a picture marks the previous picture as processed. With
+    ``Checkpoints(explicit=True)``, call :meth:`Picture.done`.
+
+    Receiving, decoding and scaling release the GIL, so streams in separate threads run in parallel. Raises the same
+    errors as iterating over the stream, and ``ValueError`` if the stream has no H.264 or H.265 track.
     """
     wanted = Wanted(format, track, latest, every, keyframes, fps, size, hardware)
     _prepare(stream, latest)
@@ -177,9 +180,9 @@ def apictures(
     size: tuple[int, int] | None = None,
     hardware: str | None = None,
 ) -> AsyncIterator[Picture]:
-    """The same for asyncio; decoding runs in the event loop's thread.
+    """Like :func:`pictures`, for asyncio. Decoding runs in the event loop's thread.
 
-    A wait that is cancelled closes the stream. Where there are timeouts, iterate over the stream and use a :class:`Decoder`.
+    Cancelling a wait closes the stream. If you need timeouts, iterate over the stream and use a :class:`Decoder`.
     """
     wanted = Wanted(format, track, latest, every, keyframes, fps, size, hardware)
     _prepare(stream, latest)
@@ -188,7 +191,7 @@ def apictures(
 
 def _prepare(stream: Stream, latest: bool) -> None:
     if latest:
-        stream._prefer_newest(_DECODES_WITHIN)
+        stream._prefer_newest(_MAX_DECODE_LAG)
 
 
 def _pictures(stream: Stream, wanted: Wanted) -> Iterator[Picture]:
@@ -213,8 +216,8 @@ async def _apictures(stream: Stream, wanted: Wanted) -> AsyncIterator[Picture]:
                     picture.done()
 
 
-class _Look:
-    """What :meth:`Stream.picture` sees with. Kept from one look to the next, it need not wait for a keyframe again."""
+class _Snapshotter:
+    """The decoder state of :meth:`Stream.picture`. Keeping it between calls avoids waiting for a new keyframe."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -246,11 +249,11 @@ class _Look:
         return self._choice.of(item)
 
     def _closed(self) -> Closed:
-        return Closed(f"{self._stream.name}: the stream was closed before a picture came")
+        return Closed(f"{self._stream.name}: the stream was closed before a picture arrived")
 
 
 class _NoVideo(TracksChanged, ValueError):
-    """The camera sends something else since, for one: whoever opens it anew then goes on trying."""
+    """The stream has no decodable video. This is a ``TracksChanged`` so that callers who reopen streams keep trying."""
 
 
 def _video(stream: Stream, track: int | None) -> int:

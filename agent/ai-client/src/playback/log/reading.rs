@@ -1,4 +1,4 @@
-//! How far a recording is read, and whether it has more.
+//! Tracks how far a recording has been read and whether it has more data.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::playback::piece::Cursor;
 use crate::resume::Entry;
 use crate::resume::alignment::Mark;
 
-/// Of pictures. An answer with less is one that was asked for while they were written.
+/// A response with less video than this indicates that the recording is being read as it is written.
 const SHORT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -15,18 +15,19 @@ pub(super) struct Reading {
     pub cursor: Cursor,
     pub entry: Entry,
     pub told: bool,
-    /// The last frame that was read: its ticks on the recording's line, and when it was taken, by the node's clock.
+    /// The last frame read: its timestamp on the recording's timeline, and its capture time by the node's clock.
     pub last: Option<(i64, Duration)>,
-    /// It has no more, or nobody gives it any more.
+    /// True if the recording has no more data or no agent can serve it.
     pub has_ended: bool,
-    /// It was asked for last, and no answer came.
+    /// True if the last request timed out.
     pub hangs: bool,
-    /// A frame came since it was last asked for more.
+    /// True if a frame has arrived since the last request started.
     has_frames: bool,
-    /// By the node's clock, how far it had got then; and answers in a row that had little more.
+    /// The capture time that the previous response reached. `short` counts consecutive responses that added less than
+    /// `SHORT`.
     got_to: Duration,
     short: u32,
-    /// In a row that agents could not give it; those that say it is gone count twice.
+    /// The number of consecutive failures to serve the recording. A "gone" response counts twice.
     broken: usize,
 }
 
@@ -40,7 +41,7 @@ impl Reading {
         (self.has_frames, self.last) = (true, Some((mark.time, wall)));
     }
 
-    /// An answer has come, as a whole or in part. Whether it had frames.
+    /// Records a complete or partial response, and returns whether it contained frames.
     pub fn answered(&mut self, cursor: Cursor, is_whole: bool) -> bool {
         let is_same = self.cursor.piece.segment == cursor.piece.segment;
         (self.cursor, self.hangs) = (cursor, false);
@@ -54,12 +55,12 @@ impl Reading {
         has_frames
     }
 
-    /// It is read as it is written, and each answer finds a little more.
+    /// Returns whether reading has caught up with the writer.
     pub const fn is_level(&self) -> bool {
         self.short >= 2
     }
 
-    /// One of so many agents has not given it.
+    /// Records a failure and switches to the next of the `agents` agents.
     pub fn failed(&mut self, failure: ReadFailure, agents: usize) {
         self.cursor.agent = (self.cursor.agent + 1) % agents;
         self.hangs = failure == ReadFailure::Slow;

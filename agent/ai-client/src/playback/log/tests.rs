@@ -1,4 +1,5 @@
-//! A worker, its recordings and the agents that reach them, on virtual time: crashes of its leg, and of the worker itself.
+//! Simulates a worker, its recordings and the agents that serve them in virtual time. The tests crash either the leg or
+//! the worker itself.
 
 mod recorder;
 
@@ -11,55 +12,55 @@ use crate::resume::camera::{ALL, Habits, PLAIN, RATE};
 use crate::resume::{Live, Out, Recorded, Splice};
 use recorder::{File, record};
 
-/// Between two looks at the recording's end.
+/// The interval between polls at the end of the recording.
 const ASK_AGAIN: Duration = Duration::from_millis(120);
 const STEP: Duration = Duration::from_millis(20);
-/// Live frames go on without a recording that gives nothing for so long.
+/// The replay is abandoned if the recording delivers nothing for this long.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(5);
-/// When the camera began; clocks show that.
+/// The wall-clock time at which the camera started.
 const EPOCH: Duration = Duration::from_secs(1_000_000);
 
 struct World {
     habits: Habits,
-    /// Files of each node, and by how many milliseconds its clock is ahead.
+    /// For each node: its name, its clock offset in milliseconds, and its files.
     nodes: Vec<(&'static str, i64, Vec<File>)>,
-    /// Nodes that each agent reaches.
+    /// For each agent, the nodes that it can reach.
     agents: Vec<Vec<usize>>,
-    /// Agents of before do not say what time it is.
+    /// False simulates older agents, which do not report node clocks.
     tells_clocks: bool,
-    /// With nodes that do not answer.
+    /// How long to wait for unresponsive nodes.
     patience: Duration,
-    /// Frames of a second outage of all legs.
+    /// The frames missed in a second outage of all legs.
     again: std::ops::Range<usize>,
-    /// How often each agent was asked for a list, and all of them for what a piece has.
+    /// The number of list requests per agent. `probes` and `reads` count the other requests over all agents.
     lists: Vec<usize>,
     looks: usize,
     reads: usize,
-    /// So many looks fail at first, and so many find an agent busy.
+    /// The number of initial probes that fail. `busy` is the number that find the agent busy.
     fails: usize,
     busy: usize,
-    /// One answer of so many breaks off at its beginning, or finds its agent busy.
+    /// Every nth read is interrupted at its start. Every `busy_every`th read finds the agent busy.
     breaks_every: usize,
     busy_every: usize,
-    /// When the first node freezes.
+    /// The time at which the first node freezes.
     freezes: Duration,
 }
 
-/// Lists, looks into pieces, and answers of a recording that a crash is worth.
+/// The maximum numbers of list, probe and read requests allowed per crash.
 const MOST_LISTS: usize = 40;
 const MOST_LOOKS: usize = 40;
 const MOST_READS: usize = 400;
 
-/// What came out: frames and gaps.
+/// The output of a simulation. Each item is a frame number, or `None` for a gap.
 #[derive(Debug, Default)]
 struct Got {
     items: Vec<Option<usize>>,
-    /// When the recording had given all that there was, and when live frames went on.
+    /// The time at which the end of the recording was reached. `live` is the time at which live frames resumed.
     caught_up: Option<Duration>,
     live: Option<Duration>,
-    /// The first frame that a leg has brought since.
+    /// The first frame that a leg delivered after the outage.
     live_from: usize,
-    /// [`World::again`], unless it was over before live frames were looked at.
+    /// The second outage ([`World::again`]), or an empty range if it did not occur.
     again: std::ops::Range<usize>,
 }
 
@@ -120,7 +121,7 @@ impl World {
         self.agents[agent].contains(&at).then_some((at, files, file))
     }
 
-    /// Answers until there is nothing more for now.
+    /// Serves the planner's requests until it rests.
     fn read(&mut self, log: &mut Log, splice: &mut Splice<usize>, now: Duration) {
         loop {
             let ask = log.next(now);
@@ -176,7 +177,7 @@ impl World {
             let crashes = 1 + usize::from(self.again.start < usize::MAX) + usize::from(breaks_off);
             let most = [MOST_LISTS, MOST_LOOKS, MOST_READS].map(|most| crashes * most);
             let is_worth_it = asked.0 <= most[0] && asked.1 <= most[1] && asked.2 <= most[2];
-            assert!(is_worth_it, "asked for {asked:?} lists, looks and answers");
+            assert!(is_worth_it, "too many requests: {asked:?} (lists, probes, reads)");
         }
     }
 
@@ -219,8 +220,8 @@ impl World {
         log.read(cursor, now, true);
     }
 
-    /// A leg delivers up to frame `until` and again from `from` on; the worker may start again in between, when it has 16
-    /// frames of a checkpoint.
+    /// Simulates a leg that delivers frames before `until` and again from `from` onwards. With `starts_again`, the
+    /// worker restarts in between from a 16-frame checkpoint.
     fn run(&mut self, until: usize, from: usize, end: usize, starts_again: bool) -> Got {
         (self.lists, self.looks, self.reads) = (vec![0; self.agents.len()], 0, 0);
         let (mut splice, mut got) = (Splice::new(0, RATE as u32), Got { live_from: from, ..Got::default() });
@@ -285,7 +286,7 @@ impl World {
             } else {
                 log = None;
             }
-            // While the camera is silent, its recorder has nothing to write.
+            // Suspend the timeout while the camera is silent, because nothing is being recorded.
             let silent = next > from && now.saturating_sub(self.habits.shot(next - 1).sent) >= OVER_AFTER;
             waited = match splice.held() {
                 0 => Duration::ZERO,
@@ -318,7 +319,7 @@ impl World {
         got
     }
 
-    /// Every frame that a recording or a leg has came once, in order, and what nobody has is told where it is missing.
+    /// Checks that every recorded or live frame was delivered once and in order, and that every gap was reported.
     fn check(&self, got: &Got, until: usize, what: &str) {
         let last = got.items.iter().rev().flatten().next().copied().unwrap_or_default();
         let recorded = |number: usize| {
@@ -341,7 +342,7 @@ impl World {
             match item {
                 None => marked = true,
                 Some(number) => {
-                    // A hole between two runs may be one in which nothing came.
+                    // A gap may also be reported between two runs when no frame is missing.
                     assert!(marked || *number == before + 1, "{what}: between {before} and {number}");
                     (before, marked) = (*number, false);
                 }
@@ -355,10 +356,10 @@ impl World {
     }
 }
 
-/// Frames of a whole test: more than a minute.
+/// The number of frames per simulation, which is more than a minute.
 const FRAMES: usize = 1_900;
 
-/// Crashes of each kind.
+/// The number of random crashes of each kind.
 const SEEDS: u64 = 3;
 
 fn one_node(habits: Habits) -> World {
@@ -368,7 +369,7 @@ fn one_node(habits: Habits) -> World {
 
 #[test]
 fn a_recording_that_any_agent_reaches_is_found_and_read_on_where_the_camera_was_moved_to() {
-    // Three agents, of which one reaches the node that had the camera first, and another the next one, whose clock is ahead.
+    // Of three agents, one reaches the camera's first node and another reaches the second node, whose clock is ahead.
     for seed in 0..SEEDS {
         let mut random = Random::new(seed);
         let moved = 900 + random.below(200) as usize;
@@ -435,7 +436,7 @@ fn a_second_loss_is_made_up_for_from_a_piece_that_has_ended_while_the_first_one_
 
 #[test]
 fn an_answer_that_breaks_off_or_finds_no_room_skips_nothing_of_what_is_read() {
-    // Its recording has a hole after each odd stamp, behind which it could go on.
+    // This camera's recording has a gap after each bad timestamp, which the planner could wrongly skip to.
     for (breaks_every, busy_every) in [(3, usize::MAX), (usize::MAX, 3), (5, 7)] {
         for agents in [1, 3] {
             for starts_again in [false, true] {
@@ -457,14 +458,14 @@ fn a_clock_that_is_hours_off_costs_nothing() {
             let mut world = World { tells_clocks, ..one_node(PLAIN) };
             world.nodes[0].1 = hours * 3_600_000;
             let got = world.run(700, 900, FRAMES, starts_again);
-            world.check(&got, 700, &format!("{hours} hours, told: {tells_clocks}, starts again: {starts_again}"));
+            world.check(&got, 700, &format!("{hours} hours, reported: {tells_clocks}, starts again: {starts_again}"));
         }
     }
 }
 
 #[test]
 fn of_a_camera_that_moved_to_a_node_whose_clock_is_off_only_what_nobody_recorded_is_missing() {
-    // Seconds or hours; and nothing that both have tells where the second recording goes on.
+    // The clock is off by seconds or hours, and the two recordings have no frames in common.
     for ahead in [2_000, 3 * 3_600_000, -3 * 3_600_000] {
         let (first, second) = (0..1_000, 1_030..FRAMES + 100);
         let [first, second] =
@@ -483,7 +484,7 @@ fn an_old_recording_of_a_clip_that_is_played_again_and_again_is_not_taken_for_th
     let habits = Habits { loops: 1_000, ..PLAIN };
     let [old, mut new] =
         [0..600, 1_475..FRAMES + 100].map(|frames| record("i1", &habits, frames, Duration::from_secs(30)));
-    // Its node dies, and a balancer publishes it to the one before, with what it has kept.
+    // The camera's node dies, and a balancer publishes its buffered frames to the previous node.
     let taken = habits.shot(1_560).sent;
     new.iter_mut().flat_map(|file| &mut file.frames).for_each(|written| written.at = written.at.max(taken));
     let mut world = World::new(habits, vec![("i1", 0, [old, new].concat())], vec![vec![0]]);
@@ -496,7 +497,7 @@ fn a_node_that_freezes_while_its_recording_is_read_is_left_for_one_that_has_the_
     let [first, second] = [("i1", 0..1_000), ("i2", 950..FRAMES + 100)]
         .map(|(node, frames)| record(node, &PLAIN, frames, Duration::from_secs(30)));
     let mut world = World::new(PLAIN, vec![("i1", 0, first), ("i2", 0, second)], vec![vec![0, 1]; 3]);
-    // Some of these are right after an answer that had frames, when nothing says that it has no more.
+    // Some freezes directly follow a response with frames, so nothing indicates that the recording has ended.
     for frame in 988..1_000 {
         world.freezes = PLAIN.shot(frame).sent;
         let got = world.run(900, 1_200, FRAMES, false);
@@ -528,7 +529,7 @@ fn while_nothing_new_comes_the_agent_that_had_it_is_asked_now_and_then_and_the_o
     }));
     let mut now = PLAIN.shot(420).sent;
     let mut log = Log::new(3, RATE as u32, OVER_AFTER * 2, splice.need().expect("it is wanted"), now);
-    // Ten seconds.
+    // Simulate ten seconds.
     for _ in 0..84 {
         log.needs(splice.need().expect("it is wanted"), now);
         world.read(&mut log, &mut splice, now);
@@ -550,7 +551,7 @@ fn of_an_empty_segment_and_a_cut_one_only_their_own_frames_are_missing() {
         files.remove(at + 1);
         let got = world.run(700, 1_200, FRAMES, starts_again);
         world.check(&got, 700, &format!("starts again: {starts_again}"));
-        assert!(got.items.iter().filter(|item| item.is_none()).count() <= 2, "told once for each");
+        assert!(got.items.iter().filter(|item| item.is_none()).count() <= 2, "at most one gap per damaged segment");
     }
 }
 
@@ -558,7 +559,7 @@ fn of_an_empty_segment_and_a_cut_one_only_their_own_frames_are_missing() {
 fn a_run_that_ends_since_the_cameras_clock_is_off_costs_only_what_lies_between_it_and_the_next() {
     let (name, habits) = ALL[2];
     assert_eq!(name, "25 % fast");
-    // The first ends with frame 625, when its times are 5 s ahead, and the next begins 2 s later.
+    // The first run ends at frame 625, when its timestamps are 5 s ahead, and the next run begins 2 s later.
     for (until, from) in [(500, 660), (600, 640), (663, 848)] {
         for starts_again in [false, true] {
             let got = one_node(habits).run(until, from, FRAMES, starts_again);
@@ -585,7 +586,7 @@ fn a_crash_of_the_leg_or_of_the_worker_costs_nothing_that_a_recording_has_whatev
 
 #[test]
 fn what_came_live_between_two_losses_while_nothing_was_recorded_comes_before_what_was_recorded_later() {
-    // None of these cameras is recorded from 664 to 696.
+    // None of these cameras is recorded from frame 664 to frame 696.
     for (name, habits) in [ALL[1], ALL[2], ALL[4]] {
         for starts_again in [false, true] {
             for again in [696..828, 672..680, 684..690] {
@@ -597,8 +598,8 @@ fn what_came_live_between_two_losses_while_nothing_was_recorded_comes_before_wha
     }
 }
 
-/// A camera's number in [`ALL`], the frame that the worker's outage begins with, the first one that comes live again, the one that the
-/// camera moved to another node with, and so many of which no node had any.
+/// A test case: the camera's index in [`ALL`], the first frame of the outage, the first live frame after it, the frame
+/// at which the camera moved to another node, and the number of frames lost in the move.
 type Move = (usize, usize, usize, usize, usize);
 
 fn after_a_move((camera, _, _, moved, lost): Move) -> (String, World) {
@@ -616,7 +617,7 @@ fn a_camera_that_moved_while_a_worker_was_away_costs_only_what_nobody_recorded_w
         (2, 458, 558, 550, 0),
         (3, 507, 659, 562, 4),
         (3, 774, 994, 789, 15),
-        // The last frame before is stamped three hours ahead.
+        // The last frame before the outage has a timestamp three hours ahead.
         (4, 750, 900, 750, 10),
         (5, 364, 626, 559, 39),
         (5, 856, 871, 866, 7),
@@ -634,10 +635,10 @@ fn a_camera_that_moved_while_a_worker_was_away_costs_only_what_nobody_recorded_w
 #[test]
 fn what_came_live_between_two_losses_is_handed_over_in_its_place_where_clocks_have_placed_the_recording() {
     let moves: [(Move, _); 3] = [
-        // Two frames came, which the next node has recorded.
+        // Two live frames arrive between the outages, and the next node also records them.
         ((1, 573, 738, 607, 10), 741..770),
         ((2, 469, 560, 898, 16), 801..922),
-        // It stayed, but is not recorded for two seconds after each odd stamp.
+        // The camera does not move, but recording pauses for two seconds after each bad timestamp.
         ((7, 371, 558, FRAMES + 100, 0), 596..768),
     ];
     for (case, again) in moves {

@@ -3,15 +3,15 @@ use mtxfleet_leader::random::Random;
 use super::super::camera::{ALL, GOP, Habits, PLAIN, RATE};
 use super::*;
 
-/// A millisecond.
+/// One millisecond, in ticks.
 const ROUNDING: i64 = 90;
 
 const fn clocks(expected: i64) -> Clocks {
     Clocks { expected, within: RATE }
 }
 
-/// What a recording has of these frames: on a line of its own, a tick lost here and there, and without those that were
-/// stamped hours off, or that never came.
+/// Simulates a recording of these frames. It has its own timeline and rounding errors, and lacks frames with bad
+/// timestamps and randomly lost frames.
 fn recorded(habits: &Habits, from: usize, to: usize, apart: i64, holes: u64, random: &mut Random) -> Vec<Mark> {
     let shots = habits.shots(from..to);
     let mut kept =
@@ -33,14 +33,14 @@ fn any_frames_in_common_tell_the_offset_whatever_the_camera_does() {
         for seed in 0..200 {
             let mut random = Random::new(seed);
             let end = 400 + random.below(300) as usize;
-            // A checkpoint has 16 frames, a worker that runs 64.
+            // A checkpoint has 16 frames, and a running worker has 64.
             let known = habits.shots(end - if random.below(2) == 0 { 16 } else { 64 }..end);
             let known: Vec<Mark> = known.iter().map(|shot| shot.mark()).collect();
             let apart = random.next() as i64 >> 8;
             let from = end - 30 - random.below(300) as usize;
-            // Its end may not be written yet.
+            // The end of the recording may not be written yet.
             let to = end + random.below(300) as usize - 8;
-            // Of one cycle of a still scene, holes leave less than of another.
+            // Use few gaps for a looping scene, where gaps could make another cycle match better.
             let holes = random.below(if habits.loops < usize::MAX { 2 } else { 20 });
             let recording = recorded(&habits, from, to, apart, holes, &mut random);
             let common = recording
@@ -78,7 +78,7 @@ fn what_has_nothing_in_common_or_a_picture_or_two_by_accident_is_not_the_same() 
     (theirs[3].hash, theirs[40].hash) = (ours[5].hash, ours[6].hash);
     assert_eq!(offset(&ours, &theirs, clocks(5 * RATE), ROUNDING), None);
     assert_eq!(offset(&[], &theirs, clocks(5 * RATE), ROUNDING), None);
-    // A stream that has just begun has no more.
+    // One frame is enough if the clocks agree, because a new stream has no more.
     assert!(offset(&ours[..1], &ours, clocks(0), ROUNDING).is_some());
 }
 

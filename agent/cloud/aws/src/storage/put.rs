@@ -1,5 +1,6 @@
-//! A file on its way: whole, or in parts where it is large. S3 takes 5 GB at once and 10,000 parts
-//! ([AWS](https://docs.aws.amazon.com/AmazonS3/latest/userguide/qfacts.html)), and who is cut off goes on with the same part.
+//! Uploads a file, using a multipart upload if it is large. S3 accepts up to 5 GB per request and 10,000 parts
+//! ([AWS](https://docs.aws.amazon.com/AmazonS3/latest/userguide/qfacts.html)). After an interruption, only the current
+//! part is sent again.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -16,14 +17,14 @@ use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 
 use super::{ErrorAnswer, Storage, StorageError, element};
 
-/// Of a camera's day at 50 Mbit/s 8,000.
+/// The part size. A day of video at 50 Mbit/s needs about 8,000 parts.
 pub(super) const PART: u64 = 64 << 20;
-/// For a part, by 1 Mbit/s.
+/// The timeout for one part, which allows for a link as slow as 1 Mbit/s.
 const PUT_WITHIN: Duration = Duration::from_secs(600);
-/// Read from the disk at a time.
+/// The number of bytes read from disk at a time.
 const PIECE: u64 = 256 << 10;
 
-/// Of a storage that is away, or too busy, for a moment.
+/// The number of attempts per part if the store is briefly unreachable or overloaded.
 const TRIES: u32 = 5;
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -31,10 +32,10 @@ const PUT: &str = "s3:PutObject";
 const ABORT: &str = "s3:AbortMultipartUpload";
 
 impl Storage {
-    /// So many bytes of a file, which may have grown.
+    /// Uploads the first `length` bytes of a file, which may have grown in the meantime.
     ///
     /// # Errors
-    /// [`StorageError`]: nothing of it is there then, or the whole.
+    /// Returns a [`StorageError`]. The object is then either absent or complete, never partial.
     pub async fn put(&self, key: &str, file: &Path, length: u64) -> Result<(), StorageError> {
         let url = self.url_of(key);
         if length <= self.part {
@@ -46,7 +47,7 @@ impl Storage {
             format!("{url}?uploadId={}", url::form_urlencoded::byte_serialize(upload.as_bytes()).collect::<String>());
         let done = self.send_parts(&whole, file, length).await;
         if done.is_err() {
-            // Somebody pays for what lies there. Where it fails, a rule of the bucket removes it.
+            // Abort the upload, because stored parts are billed. If that fails, a bucket lifecycle rule removes them.
             _ = self.call(ABORT, Method::DELETE, &whole, |request| request.timeout(PUT_WITHIN)).await;
         }
         done
@@ -71,12 +72,13 @@ impl Storage {
         }
         let parts = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
         let text = self.ask(Method::POST, whole, parts).await?;
-        // It begins to answer before it knows.
+        // S3 sends status 200 before it knows the result, so an error can appear in the body.
         let code = element(&text, "Code").filter(|_| text.contains("<Error>"));
         code.map_or(Ok(()), |code| Err(odd(code)))
     }
 
-    /// A part of a file, with its checksum where the storage wants one: buckets with Object Lock take nothing without.
+    /// Uploads one range of a file, with a checksum if the store requires one. Buckets with Object Lock reject uploads
+    /// without a checksum.
     async fn send(&self, url: &str, file: &Path, begin: u64, length: u64) -> Result<Response, StorageError> {
         let mut has_sum = self.wants_sums.load(Relaxed);
         loop {
@@ -99,7 +101,7 @@ impl Storage {
     }
 
     async fn ask(&self, method: Method, url: &str, body: String) -> Result<String, StorageError> {
-        // The client leaves out a length of 0, without which Google's storage takes no POST.
+        // reqwest omits a Content-Length of 0, but Google Cloud Storage requires it for POST.
         let with = |request: RequestBuilder| request.header("content-length", body.len()).body(body.clone());
         let answer = self.call(PUT, method, url, |request| with(request).timeout(PUT_WITHIN)).await?;
         answer.text().await.map_err(|error| super::away(PUT, error))

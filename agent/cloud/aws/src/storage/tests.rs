@@ -1,4 +1,4 @@
-//! Against a storage in memory with habits of its own.
+//! Tests the storage client against an in-memory store that can imitate the quirks of different providers.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -15,18 +15,18 @@ use super::*;
 
 #[derive(Debug, Default)]
 struct Bucket {
-    /// By the whole path.
+    /// The stored objects, keyed by their full path.
     objects: BTreeMap<String, Vec<u8>>,
-    /// Of the upload under way, by number.
+    /// The parts of the current multipart upload, keyed by part number.
     parts: BTreeMap<String, Vec<u8>>,
-    /// As one with Object Lock.
+    /// Whether uploads need a checksum, as in a bucket with Object Lock.
     wants_sums: bool,
     sums: usize,
-    /// Its name is part of the host's.
+    /// Whether the bucket is addressed by host name.
     by_host: bool,
-    /// As Google's: it takes no POST that does not say its length.
+    /// Whether a POST needs a Content-Length, as in Google Cloud Storage.
     wants_lengths: bool,
-    /// It asks to slow down at the second part, once.
+    /// Whether the store responds once with `SlowDown` to the second part.
     is_busy: bool,
 }
 
@@ -195,7 +195,7 @@ async fn a_bucket_is_found_whether_its_name_is_in_the_host_or_in_the_path() {
     }
     let (_bucket, storage) = start(Bucket::default(), "/nowhere/north").await;
     let refused = storage.list("cam1", "").await.expect_err("the host has other buckets").to_string();
-    assert_eq!(refused, "s3:ListBucket: the storage answers 404 Not Found NoSuchBucket");
+    assert_eq!(refused, "s3:ListBucket: the object store returned 404 Not Found NoSuchBucket");
 }
 
 #[tokio::test]

@@ -1,4 +1,5 @@
-//! The calls of Auto Scaling and of load balancers, over AWS's own protocol.
+//! Tests the calls to Auto Scaling, Elastic Load Balancing and other services against a mock that speaks their wire
+//! protocols.
 
 use std::time::Duration;
 
@@ -59,7 +60,7 @@ async fn a_group_that_would_end_machines_to_even_its_zones_out_is_told_not_to_on
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), wait).await.expect("it is told");
+    tokio::time::timeout(Duration::from_secs(20), wait).await.expect("rebalancing is suspended");
     assert_eq!((asked().len(), asked()[0]["ScalingProcesses.member.1"].as_str()), (1, "AZRebalance"));
 }
 
@@ -76,7 +77,7 @@ async fn a_group_that_did_not_hear_it_is_told_again_with_the_next_listing() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), wait).await.expect("it is told again");
+    tokio::time::timeout(Duration::from_secs(20), wait).await.expect("the request is retried");
 }
 
 fn end(decrement: bool) -> CloudCall {
@@ -104,12 +105,12 @@ async fn a_group_is_listed_whole_and_states_that_nobody_knows_do_no_harm() {
     assert_eq!(states, [InService, Launching, Ending, Ending, InService, InService]);
     assert!(
         group_listed.instances.iter().all(|instance| !instance.protected),
-        "that is the group's protection, not ours"
+        "scale-in protection is not operator protection"
     );
     let calls = std::mem::take(&mut cloud.told().calls);
     assert_eq!((calls.len(), calls[0]["AutoScalingGroupNames.member.1"].as_str()), (1, "viewers"));
 
-    // The second page fails: half of a listing is none.
+    // If the second page fails, the whole listing fails.
     cloud.answer(listed, 200, &(group("cameras", "") + "<NextToken>more</NextToken>"));
     cloud.answer(listed, 400, &error("Throttling", "Rate exceeded"));
     assert!(matches!(list(&aws, Role::Ingestion).await, Err(CloudError::Throttled(_))));
@@ -133,7 +134,7 @@ async fn instances_in_service_are_protected_from_the_groups_own_scale_in() {
     };
     let call = tokio::time::timeout(Duration::from_secs(10), protected).await.expect("protected");
     assert_eq!((call["InstanceIds.member.1"].as_str(), call["ProtectedFromScaleIn"].as_str()), ("i-1", "true"));
-    assert!(!call.contains_key("InstanceIds.member.2"), "one that launches cannot be yet");
+    assert!(!call.contains_key("InstanceIds.member.2"), "a launching instance cannot be protected yet");
 }
 
 #[tokio::test]
@@ -171,7 +172,8 @@ async fn what_aws_does_not_do_is_told_apart() {
             403,
             "AccessDenied",
             CloudError::Refused(
-                "the instance's role has no right to autoscaling:SetDesiredCapacity; allow it in the role's policy"
+                "the instance's role lacks the permission autoscaling:SetDesiredCapacity; add it to the \
+                 role's policy"
                     .into(),
             ),
         ),
@@ -185,11 +187,11 @@ async fn what_aws_does_not_do_is_told_apart() {
         cloud.answer("SetDesiredCapacity", status, &error(code, "why"));
         let answer = aws.call(Role::Distribution, &CloudCall::SetDesired { desired: 4 }).await;
         assert_eq!(answer, Err(expected));
-        assert_eq!(cloud.actions().len(), 2, "{code}: nothing is repeated inside");
+        assert_eq!(cloud.actions().len(), 2, "{code}: the call is not retried");
     }
     cloud.answer("DescribeAutoScalingGroups", 200, &group("viewers", ""));
     let late = aws.call(Role::Distribution, &CloudCall::SetDesired { desired: 3 }).await;
-    assert_eq!((late, cloud.actions().len()), (Ok(CloudAnswer::Done), 1), "there are as many already");
+    assert_eq!((late, cloud.actions().len()), (Ok(CloudAnswer::Done), 1), "the group already has that size");
 }
 
 #[tokio::test]
@@ -202,12 +204,12 @@ async fn credentials_are_renewed_before_they_end_and_when_aws_calls_them_old() {
     };
     assert_eq!(key(&cloud).await, "AKFIRST");
     cloud.told().give_credentials("AKSECOND", "2020-01-01T00:04:00Z");
-    assert_eq!(key(&cloud).await, "AKFIRST", "they last for years");
+    assert_eq!(key(&cloud).await, "AKFIRST", "the cached credentials are valid for years");
     cloud.answer("DescribeAutoScalingGroups", 403, &error("ExpiredToken", "The security token is expired"));
     assert_eq!(key(&cloud).await, "AKFIRST");
     assert_eq!(key(&cloud).await, "AKSECOND");
     cloud.told().metadata.remove("meta-data/iam/security-credentials/agent");
-    assert_eq!(key(&cloud).await, "AKSECOND", "four minutes are left of them, and there are no others");
+    assert_eq!(key(&cloud).await, "AKSECOND", "they are valid for four more minutes, and renewal fails");
     cloud.told().give_credentials("AKTHIRD", "2020-01-01T06:00:00Z");
     assert_eq!(key(&cloud).await, "AKTHIRD");
 
@@ -235,7 +237,7 @@ async fn an_instance_is_ended_once_and_one_that_ends_already_is_let_be() {
     let other = CloudCall::End { instance: InstanceId::new("i-2").expect("valid"), decrement: true };
     assert_eq!(aws.call(Role::Distribution, &other).await, Ok(CloudAnswer::Done), "it is gone");
     let own = aws.call(Role::Distribution, &end(true)).await;
-    assert!(matches!(own, Err(CloudError::Refused(_))), "this machine is there, and in no group");
+    assert!(matches!(own, Err(CloudError::Refused(_))), "this instance is running but is not in a group");
     for state in ["Standby", "Detached"] {
         cloud.answer("DescribeAutoScalingInstances", 200, &known(state));
         let answer = aws.call(Role::Distribution, &end(false)).await;
@@ -247,7 +249,7 @@ async fn an_instance_is_ended_once_and_one_that_ends_already_is_let_be() {
     assert_eq!(aws.call(Role::Distribution, &end(true)).await, Err(CloudError::Refused(least.to_owned())));
     cloud.answer("DescribeAutoScalingInstances", 200, &known("InService"));
     cloud.answer(TERMINATE, 400, &error("ValidationError", "Instance Id not found - No managed instance found"));
-    assert_eq!(aws.call(Role::Distribution, &end(true)).await, Ok(CloudAnswer::Done), "a listing lags");
+    assert_eq!(aws.call(Role::Distribution, &end(true)).await, Ok(CloudAnswer::Done), "the listing lagged behind");
 }
 
 fn hook(name: &str, transition: &str) -> String {
@@ -268,10 +270,10 @@ const BEAT: &str = "RecordLifecycleActionHeartbeat";
 const COMPLETE: &str = "CompleteLifecycleAction";
 const TERMINATE: &str = "TerminateInstanceInAutoScalingGroup";
 
-/// As AWS answers what comes too early, and what comes twice.
+/// The error that AWS returns for a hook action that is too early or repeated.
 const NONE_WAITS: &str = "No active Lifecycle Action found with instance ID i-1";
 
-/// One machine and its hooks; each of the fleet's takes every word until it is told not to.
+/// One instance and its lifecycle hooks. The fleet's hooks accept every action unless a test queues an error.
 struct Held {
     cloud: Cloud,
     aws: Aws,
@@ -285,7 +287,7 @@ impl Held {
         Self { cloud, aws }
     }
 
-    /// In this state, as it is listed, and none of its hooks waits.
+    /// Lists the instance in `state`, and makes the next `calls` requests of `action` fail because no hook is waiting.
     fn in_state(&self, state: &str, action: &str, calls: usize) {
         self.cloud.told().always.insert(STATE.to_owned(), known(state));
         (0..calls).for_each(|_| self.cloud.answer(action, 400, &error("ValidationError", NONE_WAITS)));
@@ -296,7 +298,7 @@ impl Held {
         (answer, self.cloud.actions())
     }
 
-    /// Machines whose hooks were completed.
+    /// Returns the instances whose hooks were completed.
     fn completed(&self) -> Vec<String> {
         let told = self.cloud.told();
         let calls = told.calls.iter().filter(|call| call["Action"] == COMPLETE);
@@ -309,7 +311,7 @@ impl Held {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), wait).await.expect("it is answered");
+        tokio::time::timeout(Duration::from_secs(20), wait).await.expect("a hook is completed");
         self.completed()
     }
 }
@@ -327,7 +329,7 @@ async fn a_hook_is_told_first_and_the_machines_state_is_asked_for_only_when_nobo
     assert_eq!(
         held.say(Hook::End, Word::Wait).await,
         (waits, called(&[BEAT])),
-        "one call, which may fail, and no three"
+        "a heartbeat needs only one call"
     );
     held.in_state("Terminating", BEAT, 1);
     assert_eq!(held.say(Hook::End, Word::Wait).await, (Ok(HookAnswer::NotYet), called(&[BEAT])));
@@ -353,7 +355,7 @@ async fn a_hook_is_told_first_and_the_machines_state_is_asked_for_only_when_nobo
     let held = Held::by(&[hook("dns", "TERMINATING")]).await;
     held.in_state("Terminating:Wait", COMPLETE, 0);
     let left_alone = held.say(Hook::End, Word::Continue).await;
-    assert_eq!(left_alone, (Ok(HookAnswer::Over), called(&[HOOKS, STATE])), "somebody else's");
+    assert_eq!(left_alone, (Ok(HookAnswer::Over), called(&[HOOKS, STATE])), "another party's hook is left alone");
 }
 
 #[tokio::test]
@@ -370,15 +372,15 @@ async fn the_second_of_two_hooks_is_answered_though_the_first_was_before() {
 async fn a_drained_machine_that_its_group_keeps_after_a_hook_was_given_up_is_ended_again() {
     let held = Held::by(&[hook("mtxfleet-end", "TERMINATING")]).await;
     held.in_state("Terminating:Retained", BEAT, 1);
-    assert_eq!(held.say(Hook::End, Word::Wait).await.0, Ok(HookAnswer::NotYet), "it drains, and has time");
+    assert_eq!(held.say(Hook::End, Word::Wait).await.0, Ok(HookAnswer::NotYet), "the node is still draining");
     held.in_state("Terminating:Retained", COMPLETE, 1);
     let answer = held.aws.answer_hook(&HookAsk { number: 1, hook: Hook::End, word: Word::Continue }).await;
     let call = held.cloud.told().calls.pop().expect("a call");
     assert_eq!((answer, call["Action"].as_str()), (Ok(HookAnswer::NotYet), TERMINATE));
-    assert_eq!(call["ShouldDecrementDesiredCapacity"], "false", "its group does not count it");
+    assert_eq!(call["ShouldDecrementDesiredCapacity"], "false", "the group no longer counts the instance");
 }
 
-/// An agent of the other role on the same machine.
+/// Returns a client for an ingestion agent on the same instance.
 fn of_ingestion(held: &Held) -> Aws {
     Aws::new(AwsSettings { role: Role::Ingestion, ..held.aws.settings().clone() }, held.cloud.metadata())
 }
@@ -396,7 +398,7 @@ async fn a_dead_machines_hook_is_answered_by_who_had_it_ended_unless_it_may_have
     for aws in [&of_ingestion(&held), &held.aws] {
         let role = aws.settings().role;
         assert_eq!(aws.call(role, &end_dead()).await, Ok(CloudAnswer::Done));
-        assert!(held.completed().is_empty(), "not before it waits, and no ingestion node's");
+        assert!(held.completed().is_empty(), "no hook is completed before it opens, or for an ingestion instance");
         list(aws, role).await.expect("whole");
     }
     assert_eq!(held.until_completed().await, ["i-2"], "i-3 has an agent");
@@ -421,7 +423,7 @@ async fn what_is_listed_of_a_warm_pool_is_no_end_of_the_launch_that_follows_it()
     let held = Held::by(&[hook("mtxfleet-launch", "LAUNCHING")]).await;
     held.in_state("Warmed:Running", COMPLETE, 2);
     assert_eq!(held.say(Hook::Launch, Word::Continue).await.0, Ok(HookAnswer::NotYet));
-    assert_eq!(held.aws.answer_in_warm_pool(Hook::Launch).await, Ok(HookAnswer::Over), "for who is in it");
+    assert_eq!(held.aws.answer_in_warm_pool(Hook::Launch).await, Ok(HookAnswer::Over), "an instance that is in the pool has finished launching");
 }
 
 #[tokio::test]

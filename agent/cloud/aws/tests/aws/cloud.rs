@@ -1,4 +1,4 @@
-//! As little of AWS as the tests beside it need: metadata by path, and answers to calls as they were put there.
+//! A minimal mock of AWS. It serves metadata by path and returns the responses that a test has queued for each action.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -16,19 +16,20 @@ pub type Call = BTreeMap<String, String>;
 
 #[derive(Debug, Default)]
 pub struct Told {
-    /// By path under `/latest/`.
+    /// The metadata values, keyed by their path under `/latest/`.
     pub metadata: BTreeMap<String, String>,
-    /// Paths under `/latest/` that are answered 500.
+    /// The paths under `/latest/` that return status 500.
     pub broken: BTreeSet<String>,
-    /// What a request for a token is answered; 200 gives one.
+    /// The status of token requests. A token is issued only if it is 200.
     pub token_status: u16,
-    /// Tokens given so far; only the last one is good.
+    /// The number of tokens issued. Only the latest token is valid.
     pub tokens: u32,
-    /// By action: the next answers.
+    /// The queued responses for each action.
     pub answers: BTreeMap<String, VecDeque<(u16, String)>>,
-    /// By action: what is answered where there is no next answer; nothing, where that is not here either. By key: how S3 refuses it.
+    /// The default response for each action, used when none is queued. An entry whose key is an access key ID is the
+    /// error that S3 returns for that key.
     pub always: BTreeMap<String, String>,
-    /// Every call, with `key`: whose credentials signed it.
+    /// Every call received. The field `key` is the access key ID that signed it.
     pub calls: Vec<Call>,
 }
 
@@ -40,7 +41,7 @@ pub struct Cloud {
 
 impl Cloud {
     pub async fn start() -> Self {
-        // An error says that it is there already.
+        // An error only means that a provider is already installed.
         _ = rustls::crypto::ring::default_provider().install_default();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://{}", listener.local_addr().expect("bound")).parse().expect("a URL");
@@ -74,7 +75,7 @@ impl Cloud {
         self.told().answers.entry(action.to_owned()).or_default().push_back((status, body.to_owned()));
     }
 
-    /// `Action` of every call since the last time, in order.
+    /// Returns the `Action` of each call since this was last called, in order.
     pub fn actions(&self) -> Vec<String> {
         std::mem::take(&mut self.told().calls).into_iter().map(|call| call["Action"].clone()).collect()
     }
@@ -85,7 +86,7 @@ impl Cloud {
         Metadata::new(&endpoints.resolve().expect("all on this machine")).expect("a client")
     }
 
-    /// As the agent of `i-1`, a distribution node, in the year 2020.
+    /// Returns a client for the distribution node on `i-1`, with its clock set to 2020.
     pub async fn aws(&self) -> Aws {
         let metadata = self.metadata();
         let url = || Some(self.url.clone());
@@ -151,7 +152,7 @@ async fn answer(
             let (code, text) = next.unwrap_or((200, "{}".to_owned()));
             (status(code), text)
         }
-        // S3's protocol, which has no actions.
+        // S3 requests have no action name.
         _ if header("x-amz-content-sha256") == "UNSIGNED-PAYLOAD" => {
             let token = header("x-amz-security-token");
             let call = [("Action", "s3"), ("path", uri.path()), ("key", key.as_str()), ("token", token)];

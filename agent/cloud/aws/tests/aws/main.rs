@@ -1,4 +1,4 @@
-//! The crate against a mock on loopback. Nothing here names another address.
+//! Tests the crate against a mock of AWS on loopback. No test contacts any other address.
 
 mod calls;
 mod cloud;

@@ -1,4 +1,4 @@
-//! The metadata service, as it is and as it should not be.
+//! Tests the metadata client with both working and faulty services.
 
 use mtxfleet_aws::{Heard, Machine, MetadataError, Outlook};
 use mtxfleet_wire::UnixMillis;
@@ -35,7 +35,7 @@ async fn a_service_that_is_no_service_says_what_it_is() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut slow = cloud.clone();
     slow.url = format!("http://{}", silent.local_addr().expect("bound")).parse().expect("a URL");
-    let error = slow.metadata().get("meta-data/instance-id").await.expect_err("nobody answers");
+    let error = slow.metadata().get("meta-data/instance-id").await.expect_err("the request times out");
     assert!(matches!(error, MetadataError::Away(_)), "{error}");
 }
 
@@ -57,7 +57,7 @@ async fn the_outlook_is_read_whole() {
     let outlook = Outlook::ask(&metadata).await.expect("read");
     assert!(outlook.is_ending && outlook.is_protected && !outlook.is_warm);
     assert_eq!(outlook.notices.len(), 2);
-    let farewell = outlook.farewell(None).expect("it has to go");
+    let farewell = outlook.farewell(None).expect("a termination notice");
     assert_eq!((farewell.by, farewell.by_group), (Some(UnixMillis(120_000)), true));
 }
 
@@ -69,15 +69,15 @@ async fn a_part_of_the_outlook_that_fails_hides_no_other_and_is_as_it_was() {
     let (target, recommended) = (path("autoscaling/target-lifecycle-state"), path("events/recommendations/rebalance"));
     let odd = |path: &String| MetadataError::Odd { status: 500, path: path.clone() };
     cloud.told().broken.extend([target.clone(), recommended.clone()]);
-    assert_eq!(heard.ask(&metadata).await, Err(odd(&target)), "nobody has said yet what it is for");
+    assert_eq!(heard.ask(&metadata).await, Err(odd(&target)), "the target state has never been read");
 
     cloud.told().broken.remove(&target);
     cloud.told().metadata.insert(target.clone(), "Terminated".to_owned());
     cloud.told().metadata.insert(path("spot/instance-action"), "soon".to_owned());
-    let outlook = heard.ask(&metadata).await.expect("the rest is heard");
+    let outlook = heard.ask(&metadata).await.expect("the other paths are read");
     assert!(outlook.is_ending && outlook.failed == Some(odd(&recommended)), "{outlook:?}");
-    assert_eq!(outlook.notices, [("AWS takes this spot instance".to_owned(), None)]);
+    assert_eq!(outlook.notices, [("AWS is reclaiming this spot instance".to_owned(), None)]);
 
     cloud.told().broken.insert(target.clone());
-    assert!(heard.ask(&metadata).await.is_ok_and(|outlook| outlook.is_ending), "it was said");
+    assert!(heard.ask(&metadata).await.is_ok_and(|outlook| outlook.is_ending), "the last known target state is kept");
 }

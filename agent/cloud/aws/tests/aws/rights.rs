@@ -1,4 +1,4 @@
-//! What the template lets a machine do is what this crate does, and no more.
+//! Checks that the CloudFormation template grants exactly the IAM actions that this crate uses.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,7 +10,7 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// `service:Action`, with `before` in front of it.
+/// Finds every `service:Action` in `text` that is preceded by `before`.
 fn actions(text: &str, before: &str) -> BTreeSet<String> {
     let of_service = |service: &str| {
         let begin = format!("{before}{service}:");
@@ -18,7 +18,7 @@ fn actions(text: &str, before: &str) -> BTreeSet<String> {
             let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
             rest[..end].to_owned()
         });
-        // Names of transitions are written alike.
+        // Skip lifecycle transition names, which have the same form but are in upper case.
         let is_action = |name: &String| name.contains(|c: char| c.is_ascii_lowercase());
         found.filter(is_action).map(|name| format!("{service}:{name}")).collect::<Vec<_>>()
     };

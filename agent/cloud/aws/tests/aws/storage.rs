@@ -1,4 +1,4 @@
-//! Objects by S3's protocol, for a machine that has a role and no keys of its own.
+//! Tests S3 uploads that are signed with the instance role's credentials.
 
 use mtxfleet_aws::{Keys, Storage};
 use mtxfleet_wire::UnixMillis;
@@ -20,7 +20,7 @@ async fn uploads_are_signed_as_the_instances_role_and_with_its_next_credentials_
         assert_eq!(["path", "key", "token"].map(|field| call[field].as_str()), ["/recordings/cam1/1.mp4", key, "t"]);
         cloud.told().give_credentials("AKSECOND", "2030-01-01T00:00:00Z");
     }
-    // Those are revoked long before their end.
+    // Revoke the current credentials long before they expire.
     cloud.told().give_credentials("AKTHIRD", "2030-01-01T00:00:00Z");
     cloud.told().always.insert("AKSECOND".to_owned(), "<Error><Code>ExpiredToken</Code></Error>".to_owned());
     storage.put("cam1/1.mp4", recording.path(), 6).await.expect("taken");

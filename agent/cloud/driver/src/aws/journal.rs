@@ -1,4 +1,4 @@
-//! The journal of this machine, sent to CloudWatch Logs as it is written.
+//! Streams this machine's systemd journal to CloudWatch Logs, for `mtxfleet send-logs`.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -13,17 +13,17 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 use tokio::process::Command;
 use tokio::time::{Instant, timeout_at};
 
-/// What is written within this time goes in one call.
+/// Entries that arrive within this time are sent in one request.
 const GATHERED_FOR: Duration = Duration::from_secs(1);
-/// A longer one is cut.
+/// Longer entries are truncated.
 const MOST_OF_ONE: usize = 200_000;
-/// One call takes what was written within a day.
+/// The maximum time span of a batch. CloudWatch rejects a request that spans more than a day.
 const MOST_MILLIS: u64 = 12 * 3_600_000;
-/// After a failure; then twice as long, up to this many times.
+/// The delay after the first failure. It doubles for each further attempt.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const TRIES: u32 = 8;
 
-/// As `journalctl --output=json` has it.
+/// A journal entry, as `journalctl --output=json` prints it.
 #[derive(Deserialize)]
 struct Entry {
     #[serde(rename = "__CURSOR")]
@@ -32,23 +32,23 @@ struct Entry {
     micros: String,
     #[serde(rename = "SYSLOG_IDENTIFIER", default)]
     by: Value,
-    /// Bytes where it is no text.
+    /// A string, or an array of bytes if the message is not valid text.
     #[serde(rename = "MESSAGE", default)]
     text: Value,
 }
 
-/// What goes in one call.
+/// The entries for one request.
 #[derive(Debug, Default, PartialEq)]
 struct Batch {
     lines: Vec<(UnixMillis, String)>,
     bytes: usize,
-    /// Of the last one.
+    /// The journal cursor of the last entry.
     cursor: String,
 }
 
 impl Batch {
     fn take(&mut self, line: &str) {
-        // Whatever journalctl says beside is nothing that was logged.
+        // Ignore other output of journalctl, such as boot separators.
         let Ok(entry) = serde_json::from_str::<Entry>(line) else { return };
         let text = match &entry.text {
             Value::String(text) => text.clone(),
@@ -72,23 +72,24 @@ impl Batch {
     }
 }
 
-/// `cursor`: a file that keeps how far the last run has come; without one, or where it is new, it begins with this boot.
+/// Follows the journal and sends it. `cursor` is a file that stores the position between runs. Without a saved
+/// position, sending starts at the current boot.
 pub(super) async fn send(aws: &Aws, group: &str, cursor: Option<&Path>) -> anyhow::Result<()> {
     let stream = aws.settings().machine.instance.as_str();
     try_often(async || aws.open_log(group, stream).await).await?;
     let sent = cursor.and_then(|file| std::fs::read_to_string(file).ok()).filter(|sent| !sent.is_empty());
     let from = sent.map_or_else(|| "--boot".to_owned(), |sent| format!("--after-cursor={sent}"));
-    // Without `--all` a text of over 4,096 bytes is `null`.
+    // Without `--all`, journalctl prints `null` for messages over 4,096 bytes.
     let mut journal = Command::new("journalctl")
         .args(["--follow", "--no-tail", "--all", "--output=json", &from])
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
         .context("journalctl")?;
-    forward(aws, group, journal.stdout.take().context("it has no output")?, cursor).await
+    forward(aws, group, journal.stdout.take().context("cannot read the output of journalctl")?, cursor).await
 }
 
-/// Until `journal` ends.
+/// Sends entries from `journal` until it ends.
 pub(super) async fn forward(
     aws: &Aws,
     group: &str,
@@ -98,7 +99,7 @@ pub(super) async fn forward(
     let (stream, mut lines) = (aws.settings().machine.instance.as_str(), BufReader::new(journal).lines());
     loop {
         let mut batch = Batch::default();
-        batch.take(&lines.next_line().await?.context("journalctl has ended")?);
+        batch.take(&lines.next_line().await?.context("journalctl has exited")?);
         let until = Instant::now() + GATHERED_FOR;
         while !batch.is_full()
             && let Ok(Ok(Some(line))) = timeout_at(until, lines.next_line()).await
@@ -108,14 +109,15 @@ pub(super) async fn forward(
         if batch.lines.is_empty() {
             continue;
         }
-        // A clock may have been set back meanwhile.
+        // Sort the entries, because the clock may have been set back.
         batch.lines.sort_by_key(|(at, _)| *at);
-        // The line that filled it may be days after the others: the machine was stopped, as in a warm pool.
+        // The last entry may be days later than the others if the machine was stopped, as in a warm pool.
         for lines in batch.lines.chunk_by(|(one, _), (next, _)| next.0 - one.0 < MOST_MILLIS) {
             try_often(async || aws.write_log(group, stream, lines).await).await?;
         }
         if let Some(file) = cursor {
-            // On a full disk lines come twice after a restart, which is better than none. A warning would be the next line.
+            // Ignore errors. On a full disk, duplicate entries after a restart are better than none, and a warning
+            // would itself create another entry.
             _ = std::fs::write(file, &batch.cursor);
         }
     }
@@ -177,6 +179,6 @@ mod tests {
         assert_eq!(fill(0, 10).0, logs::MOST_LINES);
         let (lines, bytes) = fill(0, 300_000);
         assert!(lines >= 3 && bytes <= logs::MOST_BYTES, "{lines} lines, {bytes} bytes");
-        assert!(fill(3_600, 10).0 < 24, "of one day");
+        assert!(fill(3_600, 10).0 < 24, "a batch spans less than a day");
     }
 }

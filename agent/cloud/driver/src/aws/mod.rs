@@ -1,10 +1,11 @@
-//! Driver `aws`: crate `mtxfleet-aws`, and what runs beside its calls.
+//! The `aws` driver. It makes its calls through the `mtxfleet-aws` crate, and runs background tasks for the instance's
+//! lifecycle and target groups.
 //!
 //! ```text
-//!  start:   machine ----> who is this, by the metadata service; in a warm pool it goes no further
-//!  running: outlook ----> Event::Farewell, Event::Standby, Event::ProtectOrdered
-//!           targets <---- the word that load balancers are told; Event::BalancerPolled when they have heard it, and
-//!                         Event::NewcomersSent while they send newcomers all the same
+//!  start:   machine ------> identity from the metadata service; waits while in a warm pool
+//!  running: lifecycle ----> events for termination notices, standby and protection
+//!           targets <------ the node's backend state; events when the groups have applied it,
+//!                           and while they may still send new connections
 //! ```
 
 mod journal;
@@ -34,16 +35,17 @@ use targets::{Said, TargetGroups};
 pub(super) struct AwsSide {
     aws: Aws,
     target_groups: TargetGroups,
-    /// The group has heard that this machine serves, or it did so before this agent.
+    /// True once the launch hook is complete, whether this agent or an earlier one completed it.
     launched: watch::Sender<bool>,
-    /// While the machine is out of service, until when balancers may send newcomers; `None` before they were looked at.
+    /// While the instance is out of service, the time until which load balancers may still send new connections. It is
+    /// `None` until they have been checked.
     newcomers_until: watch::Receiver<Option<Instant>>,
 }
 
-/// A command gets no answer from the metadata service, and ends, after so long.
+/// How long a command waits for the metadata service.
 const COMMANDS_WAIT: Duration = Duration::from_secs(5);
 
-/// An agent that has just started knows by then what its balancers do.
+/// The time that a newly started agent needs to check its load balancers.
 const LOOKED_WITHIN: Duration = Duration::from_secs(1);
 
 impl AwsSide {
@@ -80,7 +82,8 @@ impl Driver for AwsSide {
         self.aws.call(role, call).await
     }
 
-    /// A machine that newcomers are still sent to stays, though it is drained: those who find nobody there wait for long.
+    /// Delays the termination of a drained instance while load balancers may still send it new connections. Clients
+    /// that are sent to a terminated instance would wait for a long timeout.
     async fn answer_hook(&self, ask: HookAsk) -> Result<HookAnswer, CloudError> {
         if ask.hook == Hook::End {
             self.launched.send_replace(true);
@@ -125,32 +128,32 @@ pub(super) fn aws(config: &AwsCloud, cluster: &ClusterName, role: Role) -> anyho
     Ok(Aws::new(settings, metadata))
 }
 
-/// What AWS passed to this machine at its launch; `None`: nothing.
+/// Returns this instance's user data, or `None` if it has none.
 ///
 /// # Errors
-/// Where nobody can be asked.
+/// Fails if the metadata service is unreachable.
 pub async fn user_data() -> anyhow::Result<Option<String>> {
     let metadata = Metadata::new(&Endpoints::default().resolve()?)?;
     Ok(outlook::soon(COMMANDS_WAIT, async || metadata.get("user-data").await).await?)
 }
 
-/// The text of a secret in AWS Secrets Manager, as this machine's role may read it.
+/// Reads a secret from AWS Secrets Manager with this instance's IAM role.
 ///
 /// # Errors
-/// Where it may not, or nobody answers.
+/// Fails if access is denied or AWS is unreachable.
 pub async fn secret(id: &str) -> anyhow::Result<String> {
     Ok(this_machine().await?.secret(id).await?)
 }
 
-/// Sends this machine's journal to a group of CloudWatch Logs, for as long as that can be done.
+/// Streams this machine's journal to a CloudWatch Logs group.
 ///
 /// # Errors
-/// Why it cannot any more.
+/// Returns only when reading the journal or sending fails permanently.
 pub async fn send_logs(group: &str, cursor: Option<&Path>) -> anyhow::Result<()> {
     journal::send(&this_machine().await?, group, cursor).await
 }
 
-/// For commands, which have no configuration.
+/// Creates a client from instance metadata alone, for commands that have no configuration.
 async fn this_machine() -> anyhow::Result<Aws> {
     let endpoints = Endpoints::default().resolve()?;
     let metadata = Metadata::new(&endpoints)?;
@@ -160,7 +163,7 @@ async fn this_machine() -> anyhow::Result<Aws> {
     Ok(Aws::new(settings, metadata))
 }
 
-/// Who this machine is. Returns once it is to serve: not from a warm pool.
+/// Returns this instance's metadata. Waits until the instance has left any warm pool.
 pub(super) async fn machine(config: &AwsCloud, cluster: &ClusterName, role: Role) -> anyhow::Result<Machine> {
     let nobody = aws(config, cluster, role)?;
     let asked = outlook::sure(async || mtxfleet_aws::Machine::ask(nobody.metadata()).await).await;
@@ -168,9 +171,9 @@ pub(super) async fn machine(config: &AwsCloud, cluster: &ClusterName, role: Role
     let get = async |path: &'static str| outlook::sure(async || nobody.metadata().get(path).await).await;
     let image = get("meta-data/ami-id").await.and_then(|image| ImageId::new(image.trim()).ok());
     let mut machine = Machine { instance, region, zone, address, public: None, group, image };
-    tracing::info!(instance = %machine.instance, zone = machine.zone, group = machine.group, "this machine is one of AWS");
+    tracing::info!(instance = %machine.instance, zone = machine.zone, group = machine.group, "running on an AWS instance");
     outlook::leave_warm_pool(&aws(&AwsCloud { machine: machine.clone(), ..config.clone() }, cluster, role)?).await;
-    // One that hibernated there wakes up with another.
+    // Read the public address last, because it changes when an instance wakes from hibernation in the pool.
     machine.public = get("meta-data/public-ipv4").await.map(|address| address.trim().to_owned());
     Ok(machine)
 }

@@ -1,4 +1,4 @@
-//! What is to become of this machine, followed by its metadata service.
+//! Polls the instance metadata service for lifecycle changes: warm pool, standby, protection and termination notices.
 
 use std::time::Duration;
 
@@ -10,38 +10,40 @@ use mtxfleet_wire::UnixMillis;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// A spot notice comes two minutes ahead, and each second of them counts. Six small answers from beside the machine.
+/// The poll interval. A spot notice gives only two minutes, and a poll is just six small local requests.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// A hook in a warm pool is answered, or looked at, so often.
+/// The poll interval while the instance is in a warm pool.
 const WARM_EVERY: Duration = Duration::from_secs(5);
-/// Nobody lists a machine that no group launched, and it may have no right to ask; a group lists its own before they boot.
+/// How long to wait for a group to list an instance that may not belong to one. Such an instance is never listed and
+/// may lack permission to ask, whereas a group lists its instances before they boot.
 const LISTED_WITHIN: Duration = Duration::from_secs(10);
-/// Tags that the metadata does not show are asked for so often.
+/// How often tags are fetched from the API if the metadata does not include them.
 const TAGS_EVERY: Duration = Duration::from_secs(30);
-/// Without a hook nobody says how long a machine lasts that its group ends: its programs are told to stop within seconds once
-/// balancers have let it go.
+/// The assumed time until termination if the group has no lifecycle hook. AWS stops the instance within seconds of its
+/// removal from the load balancers.
 const WITHOUT_HOOK: Duration = Duration::from_secs(30);
 
-/// What was complained of last.
+/// The kind of the last logged error, used to avoid repeating it.
 #[derive(Debug, Default)]
 struct Complaint(Option<std::mem::Discriminant<MetadataError>>);
 
 impl Complaint {
-    /// Not the same in other words, as a connection fails now in this way and now in that.
+    /// Returns true if this is a different kind of error. Messages are not compared, because a connection can fail in
+    /// varying ways.
     fn is_news(&mut self, error: &MetadataError) -> bool {
         let kind = std::mem::discriminant(error);
         self.0.replace(kind) != Some(kind)
     }
 }
 
-/// Asks until there is an answer, and says once what the matter is.
+/// Retries until the request succeeds, and logs each kind of error once.
 pub(super) async fn sure<T>(ask: impl AsyncFn() -> Result<T, MetadataError>) -> T {
     let mut complaint = Complaint::default();
     loop {
         match ask().await {
             Ok(answer) => return answer,
             Err(error) if complaint.is_news(&error) => {
-                tracing::error!(%error, "this node stays out of service until AWS says which machine it is on");
+                tracing::error!(%error, "cannot read the instance metadata; this node stays out of service until it can");
             }
             Err(_) => {}
         }
@@ -49,7 +51,7 @@ pub(super) async fn sure<T>(ask: impl AsyncFn() -> Result<T, MetadataError>) -> 
     }
 }
 
-/// For a command that somebody waits for. A machine that boots may be early, so it is asked `within` that time again.
+/// Retries for a limited time, for interactive commands. The metadata service may not be ready early in boot.
 pub(super) async fn soon<T>(
     within: Duration,
     ask: impl AsyncFn() -> Result<T, MetadataError>,
@@ -63,7 +65,8 @@ pub(super) async fn soon<T>(
     }
 }
 
-/// In the pool a machine is only to be ready: its group hears so, and no node joins the fleet.
+/// Waits until the instance leaves the warm pool. Meanwhile it completes the pool's lifecycle hooks, but does not join
+/// the fleet.
 pub(super) async fn leave_warm_pool(aws: &Aws) {
     let (mut answered, mut is_said, began) = (None, false, Instant::now());
     let may_be_alone = aws.settings().machine.group.is_none();
@@ -79,16 +82,16 @@ pub(super) async fn leave_warm_pool(aws: &Aws) {
             Ok(true) if answered == Some(hook) => {}
             Ok(true) => match aws.answer_in_warm_pool(hook).await {
                 Ok(HookAnswer::Over) => {
-                    tracing::info!("this machine is in its group's warm pool, and joins the fleet when it leaves that");
+                    tracing::info!("this instance is in a warm pool, and joins the fleet when it leaves the pool");
                     answered = Some(hook);
                 }
                 Ok(_) => {}
-                Err(error) => tracing::warn!(%error, "the warm pool's hook is not answered; it is asked again"),
+                Err(error) => tracing::warn!(%error, "cannot answer the warm pool's lifecycle hook; retrying"),
             },
             Err(_) if may_be_alone && began.elapsed() >= LISTED_WITHIN => return,
-            // One that joined and were in the pool after all would be stopped with its readers.
+            // Do not join yet. If the instance is in the pool after all, AWS would stop it while it has readers.
             Err(error) if !is_said => {
-                tracing::warn!(%error, "this node joins the fleet once AWS says whether it is in a warm pool");
+                tracing::warn!(%error, "cannot determine whether this instance is in a warm pool; waiting before joining the fleet");
                 is_said = true;
             }
             Err(_) => {}
@@ -97,7 +100,7 @@ pub(super) async fn leave_warm_pool(aws: &Aws) {
     }
 }
 
-/// Whether the instance's tags protect it, where its metadata does not say.
+/// Polls the API for the instance's protection tag. This is used if the metadata does not include tags.
 pub(super) async fn follow_tags(aws: Aws, events: mpsc::Sender<Event>) {
     let (mut is_protected, mut is_said) = (false, false);
     while !events.is_closed() {
@@ -108,7 +111,8 @@ pub(super) async fn follow_tags(aws: Aws, events: mpsc::Sender<Event>) {
             }
             Err(error) if !is_said => {
                 is_said = true;
-                tracing::info!(%error, "tags of this instance protect no node; `mtxfleet protect` does");
+                tracing::info!(%error, "cannot read this instance's tags, so they cannot protect the node; use `mtxfleet protect` \
+                 instead");
             }
             Ok(_) | Err(_) => {}
         }
@@ -116,25 +120,26 @@ pub(super) async fn follow_tags(aws: Aws, events: mpsc::Sender<Event>) {
     }
 }
 
-/// For as long as the agent runs.
+/// Polls the metadata and sends lifecycle events until the agent stops.
 pub(super) async fn follow(aws: Aws, events: mpsc::Sender<Event>) {
     let (mut heard, mut told, mut is_protected, mut is_whole) = (Heard::default(), None, false, true);
     let mut is_in_standby = None;
-    // Known once the group ends it: when it is gone, where no hook holds it.
+    // Set once the group starts terminating the instance. The inner value is the deadline if no hook delays
+    // termination.
     let mut ends_by: Option<Option<UnixMillis>> = None;
     while !events.is_closed() {
         let asked = heard.ask(aws.metadata()).await;
-        // What is not heard now is no reason to think anything else than before.
+        // If part of the metadata is unavailable, keep the previous values.
         let failed = asked.as_ref().map_or_else(Some, |outlook| outlook.failed.as_ref());
         if let Some(error) = failed.filter(|_| is_whole) {
-            tracing::warn!(%error, "not all that AWS says of this machine's end is heard now");
+            tracing::warn!(%error, "cannot read all instance metadata; a termination notice may be missed");
         }
         is_whole = failed.is_none();
         if let Ok(outlook) = asked {
             let farewell = outlook.farewell(ends_by.flatten());
             if told.as_ref() != Some(&farewell) {
                 if let Some(farewell) = &farewell {
-                    tracing::warn!(why = farewell.why, "this machine has to go: the node drains");
+                    tracing::warn!(why = farewell.why, "this instance is about to be terminated; draining the node");
                 }
                 told = Some(farewell.clone());
                 _ = events.send(Event::Farewell(farewell)).await;
@@ -147,7 +152,7 @@ pub(super) async fn follow(aws: Aws, events: mpsc::Sender<Event>) {
                 is_protected = outlook.is_protected;
                 _ = events.send(Event::ProtectOrdered { protected: is_protected }).await;
             }
-            // After it was told: the drain waits for no call.
+            // Call the API only after sending the notice, so that the drain does not wait for it.
             if outlook.is_ending && ends_by.is_none() {
                 let now = Clock::wall();
                 let gone = UnixMillis(now.0 + WITHOUT_HOOK.as_millis() as u64);

@@ -1,8 +1,10 @@
-//! This machine in the target groups of AWS's load balancers. They hear the same word as those that ask for it: in service it is
-//! registered, at the drain's start it is taken out, and then looked after, since an Auto Scaling group may put it back.
+//! Registers this instance in the target groups of AWS load balancers according to the node's backend state. The
+//! instance is registered while in service and deregistered when a drain starts. It is then checked periodically,
+//! because an Auto Scaling group may register it again.
 //!
-//! One that is ill in a way that no health check sees is taken out too, while another is well. It may take minutes until one that is
-//! registered again gets anybody, so a server that is only away for a moment stays, and so does the last one.
+//! An instance with a fault that health checks cannot see is also deregistered, provided that another node is healthy.
+//! It can take minutes for a re-registered target to receive traffic, so a briefly unreachable server stays registered,
+//! and so does the last node.
 
 use std::time::Duration;
 
@@ -15,17 +17,18 @@ use mtxfleet_node::publishing::balancers::ASKS;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-/// While a change is on its way.
+/// The poll interval while a change is in progress.
 const SOON: Duration = Duration::from_secs(1);
-/// Where it is as it should be: out of service it is looked after, in service AWS is not asked.
+/// The poll interval once the groups are in the desired state. AWS is only queried while the instance is out of
+/// service.
 const SETTLED: Duration = Duration::from_secs(10);
-/// Whether the group has launched this machine is asked so often.
+/// How often to check whether the group has finished launching this instance.
 const LAUNCHED: Duration = Duration::from_secs(5);
-/// A network load balancer goes on sending newcomers for so long after a target was taken out: AWS advises a delay of as much, and
-/// users measure it (aws/containers-roadmap, issue 470).
+/// How long a Network Load Balancer may keep sending new connections to a deregistered target. AWS recommends this
+/// delay, and users have measured it (aws/containers-roadmap, issue 470).
 const NEWCOMERS: Duration = Duration::from_secs(120);
 
-/// For [`follow`].
+/// Passes the node's backend state to [`follow`].
 #[derive(Debug, Clone)]
 pub(super) struct TargetGroups(pub(super) watch::Sender<Said>);
 
@@ -39,27 +42,28 @@ impl LoadBalancer for TargetGroups {
     }
 }
 
-/// What the node says.
+/// The state that the node wants the load balancers to apply.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Said {
     pub(super) word: Option<BalancerWord>,
-    /// [`mtxfleet_node::Node::is_needed_though_ill`].
+    /// The value of [`mtxfleet_node::Node::is_needed_though_ill`].
     pub(super) is_needed: Option<bool>,
 }
 
 impl Said {
-    /// Whether the machine is to be in its target groups; `None`: as it is.
+    /// Returns whether the instance should be registered, or `None` to leave it as it is.
     fn is_to_serve(self) -> Option<bool> {
         match self.word? {
             BalancerWord::Up { .. } | BalancerWord::Ready { .. } => Some(true),
             BalancerWord::Drain => Some(false),
-            // The group's own health check sees to a server that is away.
+            // The target group's own health check handles a server that is unreachable.
             BalancerWord::Down => self.is_needed,
         }
     }
 }
 
-/// Until the agent stops. `newcomers`: out of service, until when they may be sent here; `None` before that was seen.
+/// Keeps the target groups in sync until the agent stops. While the instance is out of service, `deadline` is the time
+/// until which new connections may still arrive, or `None` if that is not known yet.
 pub(super) async fn follow(
     aws: Aws,
     mut launched: watch::Receiver<bool>,
@@ -67,7 +71,7 @@ pub(super) async fn follow(
     newcomers: watch::Sender<Option<Instant>>,
     events: mpsc::Sender<Event>,
 ) {
-    // Before that the group has not let its balancers know of it either.
+    // Wait for the launch, because the group does not register the instance before that either.
     if launched.wait_for(|is_launched| *is_launched).await.is_err() {
         return;
     }
@@ -82,7 +86,7 @@ pub(super) async fn follow(
         let looked = targets.follow(said.is_to_serve()).await;
         failures = if looked.has_failed { failures + 1 } else { 0 };
         let until = drains_since.and_then(|since| targets.newcomers_until(since));
-        // The drain hears of them before it hears that the groups have the word.
+        // Send the deadline before confirming the state, so that the drain does not finish its wait too early.
         if newcomers.send_if_modified(|known| std::mem::replace(known, until) != until)
             && let Some(until) = until
         {
@@ -100,7 +104,8 @@ pub(super) async fn follow(
     }
 }
 
-/// As a balancer that asks would do, and, since it has heard already, as often as counts.
+/// Reports the target group to the node as a polling load balancer. It sends enough polls for the group to count
+/// immediately.
 async fn poll(group: &str, word: Option<BalancerWord>, events: &mpsc::Sender<Event>) {
     let Some(word) = word else { return };
     for _ in 0..ASKS {
@@ -110,24 +115,24 @@ async fn poll(group: &str, word: Option<BalancerWord>, events: &mpsc::Sender<Eve
 
 struct Targets {
     aws: Aws,
-    /// `None` before the first answer.
+    /// The instance's target groups, or `None` until they have been listed.
     known: Option<Vec<Target>>,
 }
 
-/// What one look at all of them came to.
+/// The result of syncing all target groups once.
 struct Looked {
-    /// Names of the groups that have what the word asks for.
+    /// The names of the groups that are in the desired state.
     heard: Vec<String>,
-    /// All have.
+    /// True if all groups are in the desired state.
     is_settled: bool,
     has_failed: bool,
 }
 
 impl Targets {
     async fn follow(&mut self, serves: Option<bool>) -> Looked {
-        // Whoever is gone sends nobody, and a drain does not wait for it.
+        // Report detached groups as confirmed. They send no traffic, so a drain must not wait for them.
         let mut gone = Vec::new();
-        // A group may have been given balancers meanwhile, and has this machine in them.
+        // List the groups again when draining, because new ones may have been attached.
         if self.known.is_none() || serves == Some(false) {
             match self.aws.target_groups().await {
                 Ok(groups) => {
@@ -141,7 +146,7 @@ impl Targets {
                     }
                 }
                 Err(error) if self.known.is_none() => {
-                    tracing::warn!(%error, "the target groups of this machine are not known; they are asked for again");
+                    tracing::warn!(%error, "cannot list this instance's target groups; retrying");
                     return Looked { heard: Vec::new(), is_settled: false, has_failed: true };
                 }
                 Err(_) => {}
@@ -154,16 +159,18 @@ impl Targets {
                 Ok(false) => looked.is_settled = false,
                 Err(error) => {
                     (looked.is_settled, looked.has_failed) = (false, true);
-                    tracing::warn!(%error, group = target.group.name, "its place in the target group is not as it should be");
+                    tracing::warn!(%error, group = target.group.name, "cannot update this instance's registration in the target group");
                 }
             }
         }
         looked
     }
 
-    /// Until when newcomers may be sent to this machine, which is to be out of its groups since then. `None`: that is not known yet.
+    /// Returns the time until which new connections may arrive, for an instance that has been draining `since`. Returns
+    /// `None` if that is not known yet.
     fn newcomers_until(&self, since: Instant) -> Option<Instant> {
-        // After so long none are, whatever AWS does not say. Only a group that lags counts: a drain takes no wait back.
+        // After the lag, no new connections arrive even if AWS does not respond. Count only groups that lag, because a
+        // drain never shortens its wait.
         let until = |target: &Target| target.group.lags.then(|| target.out_since.unwrap_or(since) + NEWCOMERS);
         match &self.known {
             Some(known) => Some(known.iter().filter_map(until).max().unwrap_or(since)),
@@ -174,21 +181,21 @@ impl Targets {
 
 struct Target {
     group: TargetGroup,
-    /// It was there when that was looked at last, and is to be.
+    /// True if the instance should be registered and was at the last check.
     is_in: bool,
-    /// Since when it was seen to be out; an agent that was started again takes it for now.
+    /// When the instance was first seen deregistered. A restarted agent counts from its first check.
     out_since: Option<Instant>,
 }
 
 impl Target {
-    /// Whether the group has what is asked for.
+    /// Registers or deregisters the instance as needed. Returns true if the group is already in the desired state.
     async fn follow(&mut self, aws: &Aws, serves: Option<bool>) -> Result<bool, CloudError> {
         let Some(serves) = serves else { return Ok(true) };
         if serves && self.is_in {
             return Ok(true);
         }
         let is_there = aws.place(&self.group).await? == Registration::Registered;
-        // Whoever is taken out may come back before the next look.
+        // Never cache a deregistered state, because the group may register the instance again.
         self.is_in = serves && is_there;
         self.out_since = if is_there { None } else { self.out_since.or_else(|| Some(Instant::now())) };
         match (serves, is_there) {

@@ -1,4 +1,4 @@
-//! What runs beside the calls, against the mock that the crate's own tests have.
+//! Tests the driver's background tasks against the mock AWS server of the `mtxfleet-aws` tests.
 
 #[path = "../../../aws/tests/aws/cloud.rs"]
 mod mock;
@@ -60,20 +60,20 @@ impl Cloud {
         AwsCloud { metadata_url, autoscaling_url, elb_url, target_groups: Vec::new(), machine }
     }
 
-    /// Waits until this was asked for.
+    /// Waits until the mock has received this action.
     async fn until_asked(&self, action: &str) {
         let asked = async {
             while !self.told().calls.iter().any(|call| call["Action"] == action) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), asked).await.unwrap_or_else(|_| panic!("nobody asks {action}"));
+        tokio::time::timeout(Duration::from_secs(20), asked).await.unwrap_or_else(|_| panic!("{action} was never called"));
     }
 }
 
 async fn next(events: &mut mpsc::Receiver<Event>) -> Event {
     let event = tokio::time::timeout(Duration::from_secs(20), events.recv()).await;
-    event.expect("in time").expect("it runs on")
+    event.expect("in time").expect("the driver is running")
 }
 
 fn prod() -> ClusterName {
@@ -101,7 +101,7 @@ async fn a_machine_in_a_warm_pool_is_let_go_there_and_joins_nothing_until_it_lea
     let machine =
         tokio::time::timeout(Duration::from_secs(20), machine).await.expect("it left the pool").expect("known");
     assert_eq!((machine.instance.as_str(), machine.zone.as_str()), ("i-1", "eu-central-1a"));
-    assert_eq!(machine.public.as_deref(), Some("198.51.100.8"), "it woke up with another");
+    assert_eq!(machine.public.as_deref(), Some("198.51.100.8"), "the address changed during hibernation");
     assert_eq!(cloud.actions().iter().filter(|action| *action == "CompleteLifecycleAction").count(), 1);
 }
 
@@ -109,7 +109,7 @@ async fn a_machine_in_a_warm_pool_is_let_go_there_and_joins_nothing_until_it_lea
 async fn a_machine_joins_nothing_while_aws_does_not_say_whether_it_is_in_a_warm_pool() {
     let cloud = Cloud::start().await;
     cloud.always("DescribeLifecycleHooks", hooks("mtxfleet-launch"));
-    // It has no target state yet, and its group is asked.
+    // The metadata has no target state yet, so the driver asks the group.
     cloud.answer(INSTANCES, 400, "<Code>Throttling</Code><Message>Rate exceeded</Message>");
     cloud.answer(INSTANCES, 200, "");
     cloud.always(INSTANCES, instance("Warmed:Pending:Wait"));
@@ -184,7 +184,7 @@ async fn an_agent_that_was_started_again_looks_at_its_balancers_before_it_lets_i
     let side = AwsSide::start(&cloud.config(), &prod(), Role::Distribution, events_in).expect("started");
     side.target_groups.set_word(BalancerWord::Drain);
     let answer = async || side.answer_hook(HookAsk { number: 1, hook: Hook::End, word: Word::Continue }).await;
-    assert_eq!(answer().await, Ok(HookAnswer::Waits(Duration::from_secs(3))), "nobody has looked");
+    assert_eq!(answer().await, Ok(HookAnswer::Waits(Duration::from_secs(3))), "the load balancers have not been checked yet");
     let over = async {
         while answer().await != Ok(HookAnswer::Over) {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -197,7 +197,8 @@ async fn an_agent_that_was_started_again_looks_at_its_balancers_before_it_lets_i
 const GROUP: &str = "<AutoScalingGroups><member><AutoScalingGroupName>viewers</AutoScalingGroupName><TargetGroupARNs>
     <member>arn:a</member></TargetGroupARNs></member></AutoScalingGroups>";
 
-/// A machine in this state, whose group has a target group, after the fleet's hook was answered.
+/// Starts the driver for an instance in this lifecycle state, whose group has one target group, and completes the
+/// launch hook.
 async fn launched(cloud: &Cloud, state: &str) -> (AwsSide, mpsc::Receiver<Event>) {
     let targets = "<TargetGroups><member><TargetGroupArn>arn:a</TargetGroupArn><TargetGroupName>rtsp</TargetGroupName>
         <Protocol>TCP</Protocol></member></TargetGroups>";
@@ -261,11 +262,11 @@ async fn target_groups_follow_the_word_and_a_drained_machine_stays_while_newcome
     cloud.until_asked("DeregisterTargets").await;
     cloud.always(TARGET_HEALTH, target("draining"));
     heard(BalancerWord::Drain).await;
-    assert!(newcomers.is_some_and(|left| left > Duration::from_secs(110)), "the drain knows first: {newcomers:?}");
+    assert!(newcomers.is_some_and(|left| left > Duration::from_secs(110)), "the deadline arrives before the confirmation: {newcomers:?}");
     cloud.always(INSTANCES, instance("Terminating:Wait"));
     cloud.actions();
     let answer = side.answer_hook(HookAsk { number: 2, hook: Hook::End, word: Word::Continue }).await;
-    assert_eq!(answer, Ok(HookAnswer::Waits(Duration::from_secs(30))), "its network load balancer sends newcomers yet");
+    assert_eq!(answer, Ok(HookAnswer::Waits(Duration::from_secs(30))), "the Network Load Balancer may still send new connections");
     cloud.until_asked("RecordLifecycleActionHeartbeat").await;
 }
 
@@ -281,7 +282,7 @@ async fn a_drain_waits_for_no_newcomers_of_an_application_load_balancer_nor_of_o
         cloud.always("DescribeTargetGroups", targets);
         cloud.always(TARGET_HEALTH, target("healthy"));
         side.target_groups.set_word(BalancerWord::Drain);
-        // The first counts: a drain takes no wait back.
+        // Only the first event matters, because a drain never shortens its wait.
         let left = loop {
             if let Event::NewcomersSent(left) = next(&mut events).await {
                 break left;
@@ -300,7 +301,7 @@ async fn a_drained_machine_that_its_group_puts_back_into_a_target_group_is_taken
     while !matches!(next(&mut events).await, Event::BalancerPolled { word: BalancerWord::Drain, .. }) {}
     cloud.always(TARGET_HEALTH, target("healthy"));
     cloud.actions();
-    // Any news has it look at once; without, it does so every ten seconds.
+    // Any state change triggers an immediate check, instead of the periodic one every ten seconds.
     side.target_groups.set_needed(Some(true));
     cloud.until_asked("DeregisterTargets").await;
 }
@@ -318,14 +319,15 @@ async fn a_machine_knows_its_image_where_the_metadata_does() {
     }
 }
 
-/// How many lines each call has of a journal with one line at each of these hours, and why no more is sent.
+/// Forwards a journal with one entry at each of these hours. Returns the number of entries in each request, and the
+/// final error.
 async fn logged(hours: &[u64], cursor: Option<&Path>) -> (Vec<usize>, String) {
     let cloud = Cloud::start().await;
     let line = |hour: &u64| format!("{{\"__CURSOR\":\"c\",\"__REALTIME_TIMESTAMP\":\"{}\"}}\n", hour * 3_600_000_000);
     let lines: String = hours.iter().map(line).collect();
     let ended = journal::forward(&cloud.aws().await, "berlin", lines.as_bytes(), cursor).await;
     let calls = cloud.told().calls.iter().map(|call| call["body"].matches("timestamp").count()).collect();
-    (calls, ended.expect_err("it has no good end").to_string())
+    (calls, ended.expect_err("forwarding only ends with an error").to_string())
 }
 
 #[tokio::test]
@@ -336,7 +338,7 @@ async fn the_journal_of_a_machine_that_rested_for_days_goes_in_calls_that_span_n
 
 #[tokio::test]
 async fn the_journal_is_sent_on_where_the_disk_does_not_take_how_far_it_has_come() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let (calls, ended) = logged(&[1, 14, 15], Some(folder.path())).await;
-    assert_eq!((calls.iter().sum(), ended.as_str()), (3_usize, "journalctl has ended"));
+    assert_eq!((calls.iter().sum(), ended.as_str()), (3_usize, "journalctl has exited"));
 }

@@ -17,14 +17,14 @@ fn subject() -> Subject {
     Subject { node: NodeId::new(NAMES[0]).unwrap(), generation: 1 }
 }
 
-/// A detector that watches `n1` and `n2`, and the time that passes over them.
+/// A detector that monitors the peers `n1` and `n2`.
 struct Watching {
     detector: Detector,
     heartbeats: [u64; 2],
 }
 
 impl Watching {
-    /// Both were heard.
+    /// Creates a detector that has seen both peers alive.
     fn new() -> Self {
         let mut watching = Self { detector: detector(), heartbeats: [0, 0] };
         watching.look(&[0, 1]);
@@ -33,7 +33,7 @@ impl Watching {
         watching
     }
 
-    /// A look in which the heartbeats of `beating` have risen. Whether a verdict changed.
+    /// Runs one poll in which the peers in `beating` have new heartbeats. Returns whether any peer's liveness changed.
     fn look(&mut self, beating: &[usize]) -> bool {
         let mut changed = false;
         self.detector.begin_look(LOOK_EVERY);
@@ -59,7 +59,7 @@ impl Watching {
         self.detector.is_alive(&NodeId::new(NAMES[index]).unwrap())
     }
 
-    /// Looks in which only `n2` is heard, until `n1` is asked; the number that its answer must bear.
+    /// Polls with heartbeats from only `n2` until `n1` is pinged, and returns the ping's nonce.
     fn until_asked(&mut self) -> Nonce {
         for _ in 0..10 {
             self.look(&[1]);
@@ -68,7 +68,7 @@ impl Watching {
                 return nonce;
             }
         }
-        panic!("not asked");
+        panic!("n1 was never pinged");
     }
 }
 
@@ -82,7 +82,7 @@ fn a_node_that_answers_is_not_silent_and_an_answer_to_nothing_is_none() {
     for _ in 0..5 {
         watching.look(&[1]);
     }
-    assert!(!watching.alive(0), "none of these was its answer to this question");
+    assert!(!watching.alive(0), "none of the pongs matched the ping");
     assert!(watching.sent().iter().any(|probe| matches!(probe, Probe::Doubt { about, .. } if *about == subject())));
     assert!(watching.receive(NAMES[0], 1, Probe::Pong { nonce }));
     assert!(watching.alive(0) && watching.alive(1));
@@ -95,7 +95,7 @@ fn whoever_doubts_is_told_of_an_answer_and_of_no_heartbeat() {
     let asked = watching.sent();
     let [Probe::Ping { nonce, .. }] = asked[..] else { panic!("{asked:?}") };
     watching.look(&[0, 1]);
-    assert_eq!(watching.sent(), [], "it may have been on its way for long");
+    assert_eq!(watching.sent(), [], "a heartbeat may be old");
     watching.receive(NAMES[0], 1, Probe::Pong { nonce });
     assert_eq!(watching.sent(), [Probe::Vouch { nonce: 5, node: NodeId::new(NAMES[0]).unwrap() }]);
 }
@@ -104,7 +104,7 @@ fn whoever_doubts_is_told_of_an_answer_and_of_no_heartbeat() {
 fn a_verdict_of_another_is_taken_only_when_it_does_not_answer_here_either() {
     let mut watching = Watching::new();
     watching.receive(NAMES[1], 1, Probe::Silent { about: subject() });
-    assert!(watching.alive(0), "it is asked first");
+    assert!(watching.alive(0), "the peer is pinged first");
     let asked = watching.sent();
     let [Probe::Ping { nonce, .. }] = asked[..] else { panic!("{asked:?}") };
     watching.receive(NAMES[0], 1, Probe::Pong { nonce });
@@ -143,14 +143,14 @@ fn who_is_not_seen_any_more_is_forgotten_and_a_later_start_is_a_sign_of_life() {
         watching.detector.end_look();
         (changed, watching.detector.is_alive(&node))
     };
-    assert_eq!(look(2), (true, true), "it started anew after it fell silent");
+    assert_eq!(look(2), (true, true), "the peer restarted after it became silent");
     let looks: Vec<bool> = (0..20).map(|_| look(2).1).collect();
-    assert!(looks[7] && !looks[9], "and it is watched: {looks:?}");
-    assert_eq!(look(1), (false, false), "what comes of an earlier start is old");
+    assert!(looks[7] && !looks[9], "the new generation is monitored: {looks:?}");
+    assert_eq!(look(1), (false, false), "an older generation is no sign of life");
     assert!(!watching.alive(1), "n2 was not seen");
 }
 
-/// `count` nodes, each heard, then all of them silent: how many live, and how many probes were sent, after each look.
+/// Makes `count` live peers unresponsive at once. Returns the number of live peers and of probes sent after each poll.
 fn all_silent(count: usize, looks: usize, pace: impl Fn(usize) -> Duration) -> Vec<(usize, usize)> {
     let mut detector = detector();
     let names: Vec<NodeId> = (0..count).map(|number| NodeId::new(format!("x{number:03}")).unwrap()).collect();
@@ -171,25 +171,25 @@ fn all_silent(count: usize, looks: usize, pace: impl Fn(usize) -> Duration) -> V
 #[test]
 fn probes_are_bounded_when_everybody_falls_silent() {
     let most = all_silent(400, 60, |_| LOOK_EVERY).into_iter().map(|(_, sent)| sent).max();
-    assert!(most <= Some(MAX_TO_SEND + 400), "a ping each, and help within the bound: {most:?}");
+    assert!(most <= Some(MAX_TO_SEND + 400), "one ping per peer plus the limit for helper requests: {most:?}");
 }
 
 #[test]
 fn when_many_are_silent_at_once_nobody_is_judged_in_haste_and_questions_are_few() {
     let silent = all_silent(12, 60, |_| LOOK_EVERY);
-    assert_eq!(silent[15].0, 12, "one of them would have been silent long ago");
-    assert_eq!(silent[59].0, 0, "and in the end they are");
+    assert_eq!(silent[15].0, 12, "a single failed peer would have been detected by now");
+    assert_eq!(silent[59].0, 0, "all peers are eventually declared silent");
     let most = silent.iter().map(|(_, sent)| *sent).max();
     assert!(most <= Some(12 * (1 + ASKED_AGAIN)), "{most:?} at once");
 }
 
 #[test]
 fn a_machine_that_holds_up_looks_at_a_bad_pace_delays_a_verdict_and_never_prevents_it() {
-    // Every other look is late: those that are not may be all but the fourth ones.
+    // Try several patterns of late polls, including ones in which every fourth poll is late.
     let paces: [fn(usize) -> bool; 4] = [|n| n % 2 == 0, |n| n % 2 == 1, |n| n % 4 < 3, |_| true];
     for (number, is_late) in paces.into_iter().enumerate() {
         let silent = all_silent(12, 120, |look| if is_late(look) { LATE * 2 } else { LOOK_EVERY });
-        assert_eq!(silent[119].0, 0, "pace {number}: all of them are silent, and this node runs, if badly");
+        assert_eq!(silent[119].0, 0, "pattern {number}: all peers must be declared silent despite the late polls");
     }
 }
 
@@ -214,13 +214,13 @@ fn at_rest_only_the_next_node_is_asked_and_no_heartbeat_saves_it() {
     let mut heartbeat = 0;
     while heartbeat < 2 || names.iter().all(|node| detector.is_alive(node)) {
         heartbeat += 1;
-        assert!(heartbeat < 30, "2 s until it rests, and 0.9 s of silence");
+        assert!(heartbeat < 30, "2 s to go idle plus 0.9 s to detect the failure");
         detector.begin_look(LOOK_EVERY);
         names.iter().for_each(|node| _ = detector.see(node, heard(heartbeat)));
         detector.end_look();
         let ping = |(_, probe)| if let Probe::Ping { node, .. } = probe { Some(node.to_string()) } else { None };
         pinged.extend(detector.take_probes().filter_map(ping));
     }
-    assert_eq!(Vec::from_iter(pinged), ["n1"], "after `me`");
-    assert!(!detector.pace.rests(), "its doubt has woken it");
+    assert_eq!(Vec::from_iter(pinged), ["n1"], "the next node after `me`");
+    assert!(!detector.pace.rests(), "the suspicion ends the idle mode");
 }

@@ -10,7 +10,7 @@ fn sender(node: &str, generation: u64) -> Sender {
     Sender { node: NodeId::new(node).unwrap(), address: ([127, 0, 0, 1], 7946).into(), generation }
 }
 
-/// One end that sends, and what the other end makes of it.
+/// A sender and a receiver connected without a socket.
 struct Line {
     sealer: Sealer,
     opener: Opener,
@@ -77,7 +77,7 @@ fn an_older_start_is_refused_once_a_newer_one_was_heard() {
     let from_old = [old.send(b"one"), old.send(b"two")].concat();
     let from_new = new.send(b"three");
     assert!(old.receive(&from_old[0]).is_ok());
-    // The counter of the new start begins anew, and that is no replay.
+    // A new generation restarts its counter, which is not a replay.
     assert!(old.receive(&from_new[0]).is_ok());
     assert_eq!(old.receive(&from_old[1]), Err(Refusal::Replayed));
 }
@@ -104,7 +104,7 @@ fn a_message_with_a_lost_part_is_given_up_after_a_while_and_counted() {
     assert_eq!(line.receive(&other[0]), Ok(None));
     assert_eq!(line.reassemblies_given_up(), 1);
     assert_eq!(line.senders.partial.len(), 1);
-    // The straggler begins a message that never ends, and costs no more than any other.
+    // The late fragment starts a message that never completes, and is subject to the same limits.
     assert_eq!(line.receive(&parts[0]), Ok(None));
     line.assert_bounded();
 }
@@ -177,7 +177,7 @@ fn the_sender_not_heard_for_longest_is_forgotten_first() {
     assert_eq!(line.counters.snapshot().datagrams_in, 0, "this test bypasses the socket");
 }
 
-/// So many cases of a property; `PROPTEST_CASES` overrides.
+/// Returns a proptest configuration that runs `usual` cases, unless `PROPTEST_CASES` overrides the number.
 fn cases(usual: u32) -> ProptestConfig {
     let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(usual);
     ProptestConfig { cases, ..ProptestConfig::default() }

@@ -31,7 +31,7 @@ fn view() -> View {
     View::new(NodeId::new(ME).unwrap(), 10, Duration::from_millis(200), 1, Arc::default())
 }
 
-/// As if gossip had brought this state; each value's version is its place, from `version` on.
+/// Injects a peer's state as if it had arrived by gossip. The values get consecutive versions starting at `version`.
 fn bring(chitchat: &mut Chitchat, from: &ChitchatId, version: u64, values: &[(&str, &str)]) {
     let versions = version..;
     let values = values.iter().zip(versions).map(|((key, value), version)| {
@@ -58,8 +58,8 @@ fn a_change_of_figures_waits_and_a_change_of_state_does_not() {
     assert_eq!(view.look(&chitchat, LOOK_EVERY), Change::Matters);
     assert_eq!(view.look(&chitchat, LOOK_EVERY), Change::None);
     bring(&mut chitchat, &n1, 3, &[(FACTS, FACTS_A), (LOAD, LOAD_2)]);
-    assert_eq!(view.peers()[0].load.as_ref().and_then(|load| load.cameras), Some(1), "not looked at yet");
-    // The facts have a new version, so they are new, though they say the same.
+    assert_eq!(view.peers()[0].load.as_ref().and_then(|load| load.cameras), Some(1), "not polled yet");
+    // The facts have a new version, so they count as changed although their content is the same.
     assert_eq!(view.look(&chitchat, LOOK_EVERY), Change::Matters);
     let mut only_load = |load: &str, version| {
         let state = chitchat.node_states().get(&n1).unwrap();
@@ -71,7 +71,7 @@ fn a_change_of_figures_waits_and_a_change_of_state_does_not() {
     };
     assert_eq!(only_load(LOAD_1, 5), Change::Figures);
     assert_eq!(only_load(LOAD_3, 6), Change::Matters);
-    // A key that this version does not know changes nothing here.
+    // Repeating the same version changes nothing.
     assert_eq!(only_load(LOAD_3, 6), Change::None);
     assert_eq!(view.peers()[0].load.as_ref().map(|load| load.sampled.0), Some(3));
 }
@@ -102,7 +102,7 @@ fn of_several_starts_the_newest_counts_and_this_node_is_no_peer_of_itself() {
     let peers = view.peers();
     assert_eq!(peers.len(), 1);
     assert_eq!(peers[0].load.as_ref().and_then(|load| load.cameras), Some(2));
-    assert_eq!(peers[0].facts, None, "what an older start said is not mixed in");
+    assert_eq!(peers[0].facts, None, "values from an older generation are not merged in");
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_later_start_of_this_node_is_told_once_it_is_over_and_another_machines_is_wa
         (0..times).for_each(|_| _ = view.look(chitchat, LOOK_EVERY));
         (counters.later_start.get().copied(), view.warned_of_clock)
     };
-    assert_eq!(look(&chitchat, OVER), (None, false), "it may run");
+    assert_eq!(look(&chitchat, OVER), (None, false), "the other run may still be alive");
     assert_eq!(look(&chitchat, 1), (Some(11), false));
     let twin = ChitchatId::new(ME, 12, SocketAddr::from(([127, 0, 0, 2], 7946)));
     bring(&mut chitchat, &twin, 1, &[(LOAD, LOAD_1)]);
@@ -132,7 +132,7 @@ fn a_node_that_left_is_not_among_the_peers() {
     bring(&mut chitchat, &id("n1", 1), 2, &[(LOAD, LOAD_1), (LEFT, "")]);
     assert_eq!(view.look(&chitchat, LOOK_EVERY), Change::Matters);
     assert_eq!(view.peers(), []);
-    // It is back when it starts again.
+    // The node reappears when it restarts.
     bring(&mut chitchat, &id("n1", 2), 1, &[(LOAD, LOAD_1)]);
     assert_eq!(view.look(&chitchat, LOOK_EVERY), Change::Matters);
     assert_eq!(view.peers().len(), 1);
@@ -152,7 +152,7 @@ fn names_that_are_no_node_ids_are_passed_over() {
 fn a_value_that_cannot_be_read_is_not_said_and_counted() {
     let (mut chitchat, counters) = (chitchat(), Arc::new(GossipCounters::default()));
     let mut view = View::new(NodeId::new(ME).unwrap(), 10, Duration::from_millis(200), 1, Arc::clone(&counters));
-    // A newer version's field is no reason to know nothing.
+    // An unknown field from a newer version must not make the value unreadable.
     let newer = FACTS_A.replace("\"version\"", "\"rack\":7,\"version\"");
     let values = [(FACTS, &*newer), (LOAD, "{\"half\":"), (DRAIN, "[1,2]"), ("someday", "a key not known here")];
     bring(&mut chitchat, &id("n1", 1), 1, &values);

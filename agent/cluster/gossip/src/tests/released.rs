@@ -1,5 +1,5 @@
-//! Agents of neighbouring releases are in one fleet while it is upgraded: what those of a release say is read whole, and said
-//! again so that they read it.
+//! Checks gossip compatibility with released versions, which share a fleet with this version during an upgrade. Every
+//! value from a release must parse and re-serialize without losing a field.
 
 use mtxfleet_leader::plan::Plan;
 use mtxfleet_wire::{
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::publish::{CAMERAS, CONTROLS, DECISIONS, DRAIN, FACTS, LOAD, MOVES, PLAN, TERMS};
 
-/// Node, key and value of all that a fleet of format version 1 gossiped while cameras moved and a node drained.
+/// The node, key and value of everything that a version 1 fleet gossiped while cameras moved and a node drained.
 const SAID: &str = include_str!("../../../../../tests/data/released/gossip/version-1.tsv");
 
 #[test]
@@ -40,11 +40,11 @@ fn what_agents_of_version_1_say_is_read_and_said_again_with_all_that_was_in_it()
 
 fn again<T: DeserializeOwned + Serialize>(value: &str) -> Value {
     let read: T = serde_json::from_str(value).unwrap_or_else(|error| panic!("{error} in {value}"));
-    // By way of text, as it goes over the wire.
+    // Go through text, as the value does on the wire.
     serde_json::from_str(&serde_json::to_string(&read).expect("JSON")).expect("JSON")
 }
 
-/// Whether `new` says all that `old` does; it may say more.
+/// Whether `new` contains everything in `old`. It may contain more.
 fn holds(new: &Value, old: &Value) -> bool {
     match (new, old) {
         (Value::Object(new), Value::Object(old)) => {

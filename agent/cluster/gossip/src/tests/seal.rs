@@ -32,7 +32,7 @@ fn a_datagram_of_another_cluster_with_the_same_key_is_refused() {
     let opener = Opener::new(&cluster("fleet-b"), &[[1; 32]]);
     let mut datagram = seal_one("fleet-a", 1, b"hello");
     assert_eq!(opener.open(&mut datagram).unwrap_err(), Refusal::OtherCluster);
-    // The tag in the clear is only a hint: one that claims to be of this cluster fails to authenticate.
+    // The plaintext cluster tag is only a hint. A datagram with a swapped tag fails authentication.
     let mut disguised = seal_one("fleet-a", 1, b"hello");
     let own = seal_one("fleet-b", 1, b"hello");
     disguised[..CLEAR].copy_from_slice(&own[..CLEAR]);
@@ -107,7 +107,7 @@ proptest! {
         raw_length in any::<u32>(),
         body in prop::collection::vec(any::<u8>(), 0..900),
     ) {
-        // Flow label and scope of IPv6 have no meaning on another machine.
+        // The IPv6 flow label and scope ID are not transmitted, because they mean nothing on another machine.
         let address = SocketAddr::new(address.ip(), address.port());
         let sender = Sender { node: NodeId::new(node).unwrap(), address, generation };
         let part = Part { counter, index, count, raw_length };

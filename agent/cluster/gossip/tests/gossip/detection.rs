@@ -1,18 +1,19 @@
-//! How soon a silence is noticed by all, and that nothing but silence is.
+//! Tests how quickly all nodes detect a failure, and that they suspect no live node.
 
 use super::*;
 
-/// The goal is for 30 agents, and is measured by the bench `detection`; as many as fit beside other tests here.
+/// The fleet size for these tests, which must run alongside others. The `detection` benchmark measures the target with
+/// 30 agents.
 const NODES: usize = 8;
 
-/// Everybody but `silent` suspects it; how long that took, and who else was suspected meanwhile.
+/// Waits until every node suspects `silent`. Returns the elapsed time and the number of false suspicions.
 async fn until_all_suspect(nodes: &mut [Node], silent: &str) -> (Duration, usize) {
     let begun = Instant::now();
     let wrong = Cell::new(0);
     let suspected_already: Vec<_> =
         nodes[0].peers.iter().filter(|peer| !peer.alive).map(|peer| &peer.node).cloned().collect();
     on_all(nodes, async |node| {
-        node.until("the silent one is suspected", PATIENCE, |peers| {
+        node.until("the failed node is suspected", PATIENCE, |peers| {
             let is_wrong =
                 |peer: &&Peer| !peer.alive && peer.node.as_str() != silent && !suspected_already.contains(&peer.node);
             wrong.set(wrong.get() + peers.iter().filter(is_wrong).count());
@@ -28,19 +29,19 @@ async fn until_all_suspect(nodes: &mut [Node], silent: &str) -> (Duration, usize
 async fn a_crash_is_suspected_by_all_within_a_second_and_a_half_whoever_it_is() {
     let mut nodes = fleet(NODES).await;
     all_see_all(&mut nodes).await;
-    // The last one first: the first is the seed of all.
+    // Crash the last nodes, because the first is the seed of all the others.
     for crashed in (NODES - 2..=NODES).rev() {
         drop(nodes.pop());
         let name = format!("n{crashed}");
         let ((took, wrong), stall) = with_longest_stall(until_all_suspect(&mut nodes, &name)).await;
         assert_within(Duration::from_millis(1_500), took, stall);
-        assert!(wrong == 0 || stall.is_starved(), "{wrong} that live were suspected ({stall:?})");
+        assert!(wrong == 0 || stall.is_starved(), "{wrong} live nodes were suspected ({stall:?})");
     }
 }
 
 #[tokio::test]
 async fn a_node_that_only_stalls_is_suspected_in_the_same_time_and_alive_at_once_when_it_goes_on() {
-    // One that crashed has closed its socket, and its machine may say so. One that hangs has not.
+    // A crashed process closes its socket, which its kernel may report to senders. A hung process does not.
     let (to_here, hangs_now) = tokio::sync::oneshot::channel();
     let (stall, stalls) = std::sync::mpsc::channel::<()>();
     let mut nodes = fleet(5).await;
@@ -51,18 +52,18 @@ async fn a_node_that_only_stalls_is_suspected_in_the_same_time_and_alive_at_once
             hangs.until("all others", PATIENCE, |peers| alive(peers) == 5).await;
             tokio::time::sleep(Duration::from_secs(1)).await;
             to_here.send(()).unwrap();
-            // Blocks its runtime, as SIGSTOP would: until it is seen to be suspected.
+            // Block the runtime, as SIGSTOP would, until the node has been suspected.
             let _ = stalls.recv();
             let _ = timeout(PATIENCE, std::future::pending::<()>()).await;
         });
     });
-    on_all(&mut nodes, async |node| node.until("it too", PATIENCE, |peers| alive(peers) == 5).await).await;
+    on_all(&mut nodes, async |node| node.until("all peers alive", PATIENCE, |peers| alive(peers) == 5).await).await;
     hangs_now.await.unwrap();
     let ((took, _), held_up) = with_longest_stall(until_all_suspect(&mut nodes, "hangs")).await;
     assert_within(Duration::from_millis(1_500), took, held_up);
     let begun = Instant::now();
     drop(stall);
-    let back = on_all(&mut nodes, async |node| node.until("it is back", PATIENCE, |peers| alive(peers) == 5).await);
+    let back = on_all(&mut nodes, async |node| node.until("the hung node is alive again", PATIENCE, |peers| alive(peers) == 5).await);
     let ((), held_up) = with_longest_stall(back).await;
     assert_within(Duration::from_secs(1), begun.elapsed(), held_up);
     drop(nodes);
@@ -83,7 +84,7 @@ async fn under_a_quarter_of_loss_nobody_is_suspected_but_the_one_that_crashed() 
     drop(nodes.pop());
     let ((took, wrong), stall) = with_longest_stall(until_all_suspect(&mut nodes, &format!("n{NODES}"))).await;
     assert_within(Duration::from_secs(2), took, stall);
-    assert!(wrong == 0 || stall.is_starved(), "{wrong} that live were suspected ({stall:?})");
+    assert!(wrong == 0 || stall.is_starved(), "{wrong} live nodes were suspected ({stall:?})");
     let asked: u64 = nodes.iter().map(|node| node.gossip.figures().probes).sum();
     println!("{asked} probes in all");
 }
@@ -92,7 +93,7 @@ async fn under_a_quarter_of_loss_nobody_is_suspected_but_the_one_that_crashed() 
 async fn a_large_fleet_without_news_sends_little_and_sees_a_crash_as_soon() {
     const LARGE: usize = 18;
     const WINDOW: Duration = Duration::from_secs(2);
-    // Awake a node sends 22 datagrams a second, at rest 5 and as many probes.
+    // An active node sends 22 datagrams a second. An idle node sends 5, plus as many probes.
     const AT_REST: f64 = 17.0;
     let mut nodes = fleet(LARGE).await;
     all_see_all(&mut nodes).await;
@@ -115,5 +116,5 @@ async fn a_large_fleet_without_news_sends_little_and_sees_a_crash_as_soon() {
     drop(nodes.pop());
     let ((took, wrong), stall) = with_longest_stall(until_all_suspect(&mut nodes, &format!("n{LARGE}"))).await;
     assert_within(Duration::from_millis(1_500), took, stall);
-    assert!(wrong == 0 || stall.is_starved(), "{wrong} that live were suspected ({stall:?})");
+    assert!(wrong == 0 || stall.is_starved(), "{wrong} live nodes were suspected ({stall:?})");
 }

@@ -1,4 +1,4 @@
-//! Wrong keys, other clusters, replays, garbage, and settings that cannot work.
+//! Tests gossip with wrong keys, other clusters, replays, garbage and invalid settings.
 
 use mtxfleet_leader::random::Random;
 
@@ -17,7 +17,7 @@ async fn a_node_with_the_wrong_key_never_appears_and_is_counted() {
     };
     timeout(PATIENCE, refused).await.expect("its datagrams are counted");
     assert!(nodes[0].peer("stranger").is_none() && nodes[1].peer("stranger").is_none());
-    assert!(stranger.inbox.try_recv().is_err(), "and it sees nobody");
+    assert!(stranger.inbox.try_recv().is_err(), "the outsider sees no peers");
 }
 
 #[tokio::test]
@@ -41,7 +41,7 @@ async fn a_key_is_replaced_node_by_node_with_nobody_lost() {
     const NEW: [u8; 32] = [2; 32];
     let mut nodes = vec![Node::start(GossipSettings { keys: vec![KEY, NEW], ..settings("n1", &[]) }).await];
     let seed = nodes[0].gossip.advertised();
-    // n2 seals with the new key already, n3 still with the old one; each knows both.
+    // n2 already encrypts with the new key and n3 still uses the old one. Both can decrypt either.
     for (node, keys) in [("n2", vec![NEW, KEY]), ("n3", vec![KEY, NEW])] {
         nodes.push(Node::start(GossipSettings { keys, ..settings(node, &[seed]) }).await);
     }
@@ -51,7 +51,7 @@ async fn a_key_is_replaced_node_by_node_with_nobody_lost() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, with_other_key).await.expect("both keys are in use, and it shows");
+    timeout(PATIENCE, with_other_key).await.expect("every node counts datagrams that use the other key");
     assert!(nodes.iter().all(|node| node.gossip.figures().refused(Refusal::Forged) == 0));
 }
 
@@ -65,7 +65,7 @@ async fn a_flood_of_garbage_does_not_end_gossip() {
     let mut random = Random::new(1);
     for number in 0..5_000_usize {
         garbage.fill_with(|| random.next() as u8);
-        // Every other one looks like ours at its beginning.
+        // Every second datagram starts with a valid version byte.
         if number % 2 == 0 {
             garbage[0] = 1;
         }
@@ -82,7 +82,7 @@ async fn a_flood_of_garbage_does_not_end_gossip() {
         .await;
     let figures = nodes[0].gossip.figures();
     let refused: u64 = figures.refused.iter().map(|(_, count)| count).sum();
-    assert!(refused > 1_000, "most arrive, and none is taken: {figures:?}");
+    assert!(refused > 1_000, "most datagrams arrive and are rejected: {figures:?}");
     assert!(figures.refused(Refusal::Truncated) > 0 && figures.refused(Refusal::Oversize) > 0, "{figures:?}");
 }
 
@@ -104,7 +104,7 @@ async fn datagrams_recorded_on_the_way_are_refused_when_they_come_again() {
     };
     let bound = PATIENCE;
     tokio::select! {
-        () = repeat => unreachable!("it repeats for ever"),
+        () = repeat => unreachable!("the relay never returns"),
         () = async {
             one.until("n2", bound, |peers| alive(peers) == 1).await;
             two.until("n1", bound, |peers| alive(peers) == 1).await;

@@ -1,5 +1,5 @@
-//! Gossip on real UDP on loopback, several nodes in this process: a program of its own, since it keeps time, and the tests
-//! of a program run side by side.
+//! Integration tests that run several gossip nodes in one process over loopback UDP. They are a separate test binary
+//! because they measure time, and tests in the same binary run concurrently.
 
 mod detection;
 mod hostile;
@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 
 const KEY: [u8; 32] = [1; 32];
 
-/// Bounds what is waited for where the time it takes is not the point.
+/// The timeout for waits whose duration is not under test.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn settings(node: &str, seeds: &[SocketAddr]) -> GossipSettings {
@@ -44,10 +44,10 @@ fn settings(node: &str, seeds: &[SocketAddr]) -> GossipSettings {
     }
 }
 
-/// Fleets that run side by side: more would find each other slow.
+/// Limits the number of fleets that run concurrently. More would slow each other down.
 static TURNS: Semaphore = Semaphore::const_new(2);
 
-/// A node and what it knows.
+/// A gossip node and its latest list of peers.
 struct Node {
     gossip: Gossip,
     inbox: mpsc::Receiver<Vec<Peer>>,
@@ -63,11 +63,11 @@ impl Node {
         Self { gossip, inbox, peers: Vec::new(), _turn: None }
     }
 
-    /// Waits until the peers are as asked.
+    /// Waits until the peer list satisfies `condition`.
     async fn until(&mut self, what: &str, bound: Duration, is_so: impl Fn(&[Peer]) -> bool) {
         let wait = async {
             while !is_so(&self.peers) {
-                self.peers = self.inbox.recv().await.expect("gossip goes on");
+                self.peers = self.inbox.recv().await.expect("gossip is running");
             }
         };
         if timeout(bound, wait).await.is_err() {
@@ -80,7 +80,7 @@ impl Node {
         let mut suspected = None;
         let (_, stall) = with_longest_stall(timeout(time, async {
             while suspected.is_none() {
-                let peers = self.inbox.recv().await.expect("gossip goes on");
+                let peers = self.inbox.recv().await.expect("gossip is running");
                 suspected = (alive(&peers) < others).then_some(peers);
             }
         }))
@@ -145,7 +145,7 @@ fn stream(name: &str, legs: usize) -> StreamReport {
     }
 }
 
-/// `n1` to `n<count>`, the first the seed of all others.
+/// Starts the nodes `n1` to `n<count>`, with `n1` as the seed of the others.
 async fn fleet(count: usize) -> Vec<Node> {
     let turn = TURNS.acquire().await.ok();
     let mut nodes = vec![Node { _turn: turn, ..Node::start(settings("n1", &[])).await }];
@@ -165,23 +165,23 @@ async fn on_all(nodes: &mut [Node], check: impl AsyncFn(&mut Node)) {
     futures::future::join_all(nodes.iter_mut().map(|node| check(node))).await;
 }
 
-/// The longest that something was held up, beyond what it had asked for.
+/// The longest scheduling delays observed during a test.
 #[derive(Debug, Clone, Copy)]
 struct Stall {
-    /// The tests' runtime, that of the nodes.
+    /// The delay on the test's runtime, which also runs the nodes.
     here: Duration,
-    /// A thread that does nothing else.
+    /// The delay on an otherwise idle thread.
     machine: Duration,
 }
 
 impl Stall {
-    /// On a machine that keeps a thread waiting for so long, silence proves nothing.
+    /// Whether the machine was so overloaded that a missed heartbeat proves nothing.
     fn is_starved(self) -> bool {
         self.machine > Duration::from_millis(150)
     }
 }
 
-/// How much all was held up while `work` ran.
+/// Runs `work` and measures the longest scheduling delays in the meantime.
 async fn with_longest_stall<T>(work: impl Future<Output = T>) -> (T, Stall) {
     const STEP: Duration = Duration::from_millis(10);
     let late = |before: Instant| before.elapsed().saturating_sub(STEP);
@@ -206,13 +206,13 @@ async fn with_longest_stall<T>(work: impl Future<Output = T>) -> (T, Stall) {
     };
     let result = tokio::select! {
         result = work => result,
-        () = watch => unreachable!("it watches for ever"),
+        () = watch => unreachable!("the monitor never returns"),
     };
     drop(ended);
     (result, Stall { here, machine: thread.join().unwrap() })
 }
 
-/// Says loudly what is not judged, also at the end of `make test`.
+/// Reports a skipped check, both immediately and in the summary at the end of `make test`.
 fn skipped(what: &str, why: &str) {
     use std::io::Write as _;
     let line = format!("skipped: {what}: {why}\n");
@@ -223,14 +223,14 @@ fn skipped(what: &str, why: &str) {
     }
 }
 
-/// A goal, met by a process that was held up for at most `stall` at a time: each of a few steps may have met that. On a
-/// starved machine it is not judged; the detector's simulation holds it to these times, on a clock of its own.
+/// Asserts that `took` is within `goal`, allowing for a stall at each of a few steps. The check is skipped on an
+/// overloaded machine. The detector's simulation enforces the same limits in virtual time.
 #[track_caller]
 fn assert_within(goal: Duration, took: Duration, stall: Stall) {
     println!("took {took:?} of {goal:?} ({stall:?})");
     if stall.is_starved() {
         let place = std::panic::Location::caller();
-        let what = format!("the time that {}:{} asks for", place.file(), place.line());
+        let what = format!("the time limit at {}:{}", place.file(), place.line());
         return skipped(&what, &format!("this machine was too busy (it took {took:?}; {stall:?})"));
     }
     assert!(took <= goal + stall.here.max(stall.machine) * 4, "took {took:?} of {goal:?} ({stall:?})");

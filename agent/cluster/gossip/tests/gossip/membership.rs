@@ -1,4 +1,4 @@
-//! Who is alive, who is not, and how soon all know.
+//! Tests how nodes join, leave and fail, and how quickly the others notice.
 
 use std::net::Ipv6Addr;
 
@@ -50,7 +50,7 @@ async fn a_node_that_crashes_is_not_alive_within_three_seconds_and_nobody_else_i
     }))
     .await;
     assert_within(Duration::from_secs(3), begun.elapsed(), stall);
-    assert!(!suspected.get() || stall.is_starved(), "one that lives was suspected ({stall:?})");
+    assert!(!suspected.get() || stall.is_starved(), "a live node was suspected ({stall:?})");
 }
 
 #[tokio::test]
@@ -74,7 +74,7 @@ async fn a_node_that_comes_back_counts_once_with_its_newest_start() {
     nodes[1].gossip.set(OwnReport::Facts(Box::new(facts("new")))).await.unwrap();
     nodes[0].until("n2 in the new zone", bound, is_in("new")).await;
     nodes[1].until("n1 only", bound, |peers| peers.len() == 1 && alive(peers) == 1).await;
-    // It gossips on, and takes nothing of its own former run's for a stranger's.
+    // The node keeps gossiping and does not mistake its previous run for a duplicate ID.
     let heard = || nodes[1].gossip.figures().datagrams_in;
     let enough = heard() + 50;
     let gossips = async {
@@ -82,7 +82,7 @@ async fn a_node_that_comes_back_counts_once_with_its_newest_start() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(bound, gossips).await.expect("it is heard");
+    timeout(bound, gossips).await.expect("datagrams keep arriving");
     assert_eq!(nodes[1].gossip.figures().refused(Refusal::OwnName), 0);
 }
 
@@ -121,7 +121,7 @@ async fn a_node_that_leaves_vanishes_without_being_suspected() {
 async fn a_node_that_leaves_while_the_others_are_held_up_vanishes_all_the_same() {
     let mut nodes = fleet(2).await;
     let seed = nodes[0].gossip.advertised();
-    // On a thread of its own, so that only the others are held up.
+    // The leaving node runs on its own thread, so that only the others stall.
     let (to_here, from_there) = std::sync::mpsc::channel();
     let (go, going) = tokio::sync::oneshot::channel::<()>();
     let there = std::thread::spawn(move || {
@@ -135,7 +135,7 @@ async fn a_node_that_leaves_while_the_others_are_held_up_vanishes_all_the_same()
     });
     on_all(&mut nodes, async |node| node.until("all others alive", PATIENCE, |peers| alive(peers) == 2).await).await;
     go.send(()).unwrap();
-    // Blocks the runtime of these two, for longer than a node that waits for nobody needs to leave.
+    // Block the other two nodes for longer than a departure would take without waiting for them.
     let _ = from_there.recv_timeout(Duration::from_secs(1));
     on_all(&mut nodes, async |node| {
         node.until("n3 gone", PATIENCE, |peers| find(peers, "n3").is_none()).await;
@@ -148,7 +148,7 @@ async fn a_node_that_leaves_while_the_others_are_held_up_vanishes_all_the_same()
 async fn seeds_handed_in_later_join_two_fleets() {
     let mut one = Node::start(settings("n1", &[])).await;
     let mut two = Node::start(settings("n2", &[])).await;
-    // Its own address and a dead one among them do no harm.
+    // The node's own address and a dead address are harmless in the list.
     two.gossip.add_seeds(vec![two.gossip.advertised(), ([127, 0, 0, 1], 9).into(), one.gossip.advertised()]);
     let bound = PATIENCE;
     one.until("n2", bound, |peers| alive(peers) == 1).await;
@@ -168,7 +168,7 @@ async fn a_name_among_the_seeds_is_looked_up() {
     two.until("n1", PATIENCE, |peers| alive(peers) == 1).await;
 }
 
-/// Passes on what comes for `node`, but for a share of `lost` in 100.
+/// Forwards datagrams to `node` and drops `lost` percent of them.
 async fn lossy_relay(relay: UdpSocket, node: SocketAddr, lost: u64) {
     let mut datagram = [0; 2_000];
     let mut random = Random::new(node.port().into());
@@ -186,7 +186,7 @@ async fn with_a_quarter_of_all_datagrams_lost_all_find_each_other_and_nobody_is_
     let mut relays = JoinSet::new();
     let mut seeds = Vec::new();
     for number in 1..=5 {
-        // Each node is reached through a relay of its own.
+        // Each node is reached through its own relay.
         let relay = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let advertise = relay.local_addr().unwrap();
         let node = Node::start(GossipSettings { advertise, ..settings(&format!("n{number}"), &seeds) }).await;
@@ -205,7 +205,7 @@ async fn with_a_quarter_of_all_datagrams_lost_all_find_each_other_and_nobody_is_
 
 #[tokio::test]
 async fn a_node_that_was_held_up_for_two_seconds_suspects_nobody_when_it_goes_on() {
-    // The others live on a thread of their own, so that only this one is held up.
+    // The other nodes run on their own thread, so that only this node stalls.
     let (to_here, from_there) = std::sync::mpsc::channel();
     let (end, ended) = tokio::sync::oneshot::channel::<()>();
     let there = std::thread::spawn(move || {
@@ -215,14 +215,14 @@ async fn a_node_that_was_held_up_for_two_seconds_suspects_nobody_when_it_goes_on
             let _ = ended.await;
         });
     });
-    // `fleet` waits for its turn, too.
+    // This can take a while, because `fleet` waits for a permit.
     let seed = from_there.recv_timeout(PATIENCE).unwrap();
     let mut here = Node::start(settings("here", &[seed])).await;
     here.until("all others", PATIENCE, |peers| alive(peers) == 3).await;
-    // chitchat has settled when its samples outweigh the prior.
+    // Let chitchat collect enough samples to outweigh its prior.
     here.gossip.set(OwnReport::Load(load(1))).await.unwrap();
     let _ = timeout(Duration::from_secs(1), here.until("nothing", Duration::from_secs(9), |_| false)).await;
-    // Blocks the runtime, as SIGSTOP or a starved machine would.
+    // Block the runtime, as SIGSTOP or an overloaded machine would.
     assert!(from_there.recv_timeout(Duration::from_secs(2)).is_err());
     here.assert_nobody_suspected_for(Duration::from_secs(2), 3).await;
     let _ = end.send(());
@@ -243,7 +243,8 @@ async fn a_dead_node_is_forgotten_after_the_grace() {
     one.until("n2 forgotten", PATIENCE, <[Peer]>::is_empty).await;
 }
 
-/// One that has joined lately remembers them for longer than the others, as `n2` does here; and `n3` has the size of many.
+/// A node that joined recently remembers dead nodes longer than its peers do. `n2` plays that role here, and `n3`
+/// publishes enough data to stand for many dead nodes.
 #[tokio::test]
 async fn a_node_is_heard_while_it_remembers_the_dead_whom_the_others_have_forgotten() {
     let forgets_soon = GossipSettings { dead_node_grace: Duration::from_secs(2), ..settings("n1", &[]) };
@@ -255,7 +256,7 @@ async fn a_node_is_heard_while_it_remembers_the_dead_whom_the_others_have_forgot
     nodes[2].gossip.set_streams(&streams).await;
     let has_all = |peers: &[Peer]| find(peers, "n3").is_some_and(|peer| peer.streams.len() == streams.len());
     nodes[1].until("the streams of n3", PATIENCE, has_all).await;
-    // The first word of a node goes before all else.
+    // Publish an initial value now, because chitchat prioritizes a node's first value.
     nodes[1].gossip.set(OwnReport::Facts(Box::new(facts("old")))).await.unwrap();
     nodes[0].until("n2", PATIENCE, |peers| find(peers, "n2").is_some_and(|peer| peer.facts.is_some())).await;
     all_see_all(&mut nodes).await;
@@ -263,9 +264,9 @@ async fn a_node_is_heard_while_it_remembers_the_dead_whom_the_others_have_forgot
     nodes[0].until("n3 and n4 forgotten", PATIENCE, |peers| peers.len() == 1).await;
     nodes[1].gossip.set(OwnReport::Facts(Box::new(facts("new")))).await.unwrap();
     let is_heard = |peers: &[Peer]| find(peers, "n2").is_some_and(|peer| peer.facts == Some(facts("new")));
-    nodes[0].until("what n2 says", PATIENCE, is_heard).await;
+    nodes[0].until("the new facts of n2", PATIENCE, is_heard).await;
     let mut newcomer = Node::start(settings("n5", &[nodes[1].gossip.advertised()])).await;
-    newcomer.until("the last words of n3", PATIENCE, has_all).await;
+    newcomer.until("the last report of n3", PATIENCE, has_all).await;
 }
 
 #[tokio::test]
@@ -279,7 +280,7 @@ async fn two_agents_of_one_id_are_told_and_the_first_is_heard_again_when_the_sec
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(PATIENCE, told).await.expect("both others see two");
+    timeout(PATIENCE, told).await.expect("both peers report the duplicate");
     let stranger = nodes[0].gossip.counters().strangers.all(Instant::now()).remove(0);
     assert_eq!((stranger.why, stranger.address), (Refusal::IdTwice, seeds[2]));
     assert_eq!(stranger.node, Some(NodeId::new("n3").unwrap()));

@@ -1,4 +1,4 @@
-//! What nodes say of themselves crosses whole, and what cannot be said or read is harmless.
+//! Tests that node reports arrive intact, and that oversize reports are harmless.
 
 use super::*;
 
@@ -21,7 +21,7 @@ async fn big_reports_cross_in_pieces_and_change_one_shard_at_a_time() {
             .await;
         })
         .await;
-        // Then most of them go, and whole shards with them.
+        // Remove most streams, which empties whole shards.
         if round == 0 {
             streams.truncate(2);
             nodes[0].gossip.set_streams(&streams).await;

@@ -1,4 +1,4 @@
-//! Cameras that change hands while their node stays in service.
+//! Tests camera handovers from a node that stays in service.
 
 use std::time::Duration;
 
@@ -13,18 +13,18 @@ fn settings() -> DrainSettings {
     DrainSettings { camera_deadline: Duration::from_secs(60), ..DrainSettings::default() }
 }
 
-/// Until nothing is on its way any more.
+/// Runs the simulation until the handover has finished.
 fn run(world: &mut World) -> HandOverRecord {
     let mut begun = false;
     while world.now < Duration::from_secs(400) {
         world.look();
-        let camera_move = world.camera_move.as_ref().expect("one");
+        let camera_move = world.camera_move.as_ref().expect("a handover exists");
         begun |= !camera_move.is_over();
         if begun && camera_move.is_over() {
             return camera_move.record(world.wall());
         }
     }
-    panic!("it did not end: {:#?}", world.camera_move.as_ref().expect("one").report());
+    panic!("the handover did not finish: {:#?}", world.camera_move.as_ref().expect("a handover exists").report());
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn workers_bridge_the_change_and_come_back_and_cameras_that_stay_are_not_touched
     assert_eq!(world.cut, Vec::<String>::new());
     assert_eq!(world.reasons(), [[MoveReason::OwnerChanges; 2], [MoveReason::OwnerChanged; 2]].concat());
     let at: Vec<_> = world.workers.iter().map(|worker| worker.at).collect();
-    assert_eq!(at, [Some("dist-1"), Some("dist-2"), Some("dist-1")], "each is back where it was");
+    assert_eq!(at, [Some("dist-1"), Some("dist-2"), Some("dist-1")], "each worker is back on its original node");
     assert_eq!(record.moved, [(id("cam1"), id(OWNER))].into());
     assert_eq!((record.workers, record.cut.len(), record.kept.len()), (2, 0, 0));
     assert!(world.cameras["cam2"].here && !world.cameras["cam1"].here);
@@ -54,19 +54,19 @@ fn a_worker_that_stays_is_cut_at_the_deadline_and_named_and_holds_up_no_other_ca
         .worker("cam2", Some("dist-1"), Some(2));
     while world.cameras["cam2"].here {
         world.look();
-        assert!(world.now < Duration::from_secs(20), "it waits for cam1");
+        assert!(world.now < Duration::from_secs(20), "cam2 must not wait for cam1");
     }
     let record = run(&mut world);
     assert_eq!(world.cut, ["w0"]);
     assert_eq!(record.cut, [id("w0")].into());
-    assert_eq!(record.moved.len(), 2, "it goes all the same: {record:?}");
+    assert_eq!(record.moved.len(), 2, "the camera moves anyway: {record:?}");
 }
 
 #[test]
 fn each_camera_has_its_own_deadline_however_often_others_come() {
     let mut world =
         World::moving_cameras(settings()).camera("cam0", Pulled, Some(0)).worker("cam0", Some("dist-1"), None);
-    // Another comes every 20 s, and goes at once.
+    // Another camera is added every 20 s and moves immediately.
     for n in 1..10_u32 {
         world = world.camera(&format!("cam{n}"), Pulled, Some(n * 100));
     }
@@ -74,10 +74,10 @@ fn each_camera_has_its_own_deadline_however_often_others_come() {
     while world.cameras["cam0"].here {
         world.look();
         if world.now > Duration::from_secs(1) && world.cameras["cam0"].here {
-            let told = world.camera_move.as_ref().expect("one").deadline().0;
-            assert!(told.abs_diff(deadline) <= 400, "it was put off by {} ms", told.abs_diff(deadline));
+            let told = world.camera_move.as_ref().expect("a handover exists").deadline().0;
+            assert!(told.abs_diff(deadline) <= 400, "the deadline moved by {} ms", told.abs_diff(deadline));
         }
-        assert!(world.now < settings().camera_deadline + Duration::from_secs(10), "it is still here");
+        assert!(world.now < settings().camera_deadline + Duration::from_secs(10), "cam0 is still here after its deadline");
     }
     assert_eq!(world.cut, ["w0"]);
 }
@@ -89,7 +89,7 @@ fn nobody_is_cut_for_a_camera_whose_next_owner_fails_and_it_stays() {
         .worker("cam1", Some("dist-1"), None)
         .worker("cam1", None, None);
     world.look();
-    let camera = world.cameras.get_mut("cam1").expect("there");
+    let camera = world.cameras.get_mut("cam1").expect("the camera exists");
     (camera.elsewhere_after, camera.elsewhere_since) = (None, None);
     let record = run(&mut world);
     assert_eq!(world.cut, Vec::<String>::new());
@@ -102,7 +102,7 @@ fn a_camera_that_is_placed_here_again_stays_with_its_readers() {
     let mut world =
         World::moving_cameras(settings()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
     world.look();
-    let camera_move = world.camera_move.as_mut().expect("one");
+    let camera_move = world.camera_move.as_mut().expect("a handover exists");
     assert!(!camera_move.is_over() && !camera_move.is_released(&id("cam1")));
     camera_move.call_off(|stream| stream.as_str() == "cam1");
     assert!(camera_move.is_over());
@@ -112,7 +112,7 @@ fn a_camera_that_is_placed_here_again_stays_with_its_readers() {
 #[test]
 fn no_more_workers_are_under_way_at_once_than_the_next_owners_spare_bandwidth_carries() {
     let mut world = World::moving_cameras(settings());
-    // Half of it is for the move: two legs of 2 Mbit/s.
+    // The move may use half of the spare bandwidth, which fits two legs of 2 Mbit/s.
     world.spare = 8_000_000;
     for n in 0..6 {
         let stream = format!("cam{n}");
@@ -141,10 +141,10 @@ fn run_out(world: &mut World) {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever happens: no worker that obeys is cut within the deadline, no camera goes that nobody else delivers, and it
-    /// ends in bounded time.
+    /// In every scenario, the handover finishes in bounded time, no cooperating worker is disconnected before the
+    /// deadline, and no camera is released unless another node has it.
     #[test]
-    fn no_worker_that_obeys_loses_its_stream(
+    fn cooperating_workers_never_lose_their_stream(
         cameras in prop::collection::vec(patience(), 1..5),
         workers in prop::collection::vec((0..5usize, 0..4usize, patience()), 0..8),
         lag in 0..6usize,
@@ -165,7 +165,7 @@ proptest! {
             if world.now < settings().camera_deadline / 2 {
                 for name in &world.cut {
                     let worker = world.workers.iter().find(|worker| worker.name == *name).expect("known");
-                    prop_assert!(worker.obeys_after.is_none(), "{name} was cut");
+                    prop_assert!(worker.obeys_after.is_none(), "{name} was disconnected");
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! An ingestion node: its cameras, the nodes that pull them, and the workers behind those.
+//! Simulates an ingestion node with its cameras, the distribution nodes that pull from it, and their workers.
 
 mod drains;
 
@@ -21,26 +21,27 @@ pub(super) fn id<T: std::str::FromStr>(text: &str) -> T {
     text.parse().ok().expect("valid")
 }
 
-/// Looks after which somebody acts; `None`: never.
+/// The number of polls before a simulated camera or worker acts. `None` means never.
 pub(super) type Patience = Option<u32>;
 
 #[derive(Debug, Clone)]
 pub(super) struct Camera {
     source: CameraSource,
     pub(super) here: bool,
-    /// The next owner has it, after so many looks of the drain; or after so many looks of its disconnection.
+    /// The number of polls until the next owner has the camera, counted from the start of the drain or, for a plain
+    /// publisher, from its disconnection.
     pub(super) elsewhere_after: Patience,
     pub(super) elsewhere_since: Option<Duration>,
     gone_at: Option<u32>,
-    /// It delivers, or can be reached.
+    /// The camera is reachable and sending data.
     pub(super) available: bool,
-    /// Nodes that pull it from here.
+    /// The nodes that pull the camera from the draining node.
     pulls: BTreeSet<&'static str>,
-    /// However often it is disconnected.
+    /// The camera reconnects to the draining node every time it is disconnected.
     comes_back_here: bool,
-    /// A balancer publishes it, and to the next owner without being disconnected.
+    /// A balancer holds the camera and publishes it to the next owner without a disconnect.
     is_held: bool,
-    /// How often it did.
+    /// How often the camera has reconnected to the draining node.
     returns: u32,
 }
 
@@ -49,7 +50,7 @@ pub(super) struct Worker {
     pub(super) name: String,
     stream: String,
     leg: LegId,
-    /// `None`: at the draining node.
+    /// The node that the worker reads from, or `None` for the draining node.
     pub(super) at: Option<&'static str>,
     pub(super) obeys_after: Patience,
     pub(super) ordered: Option<(u32, LegNotice)>,
@@ -64,21 +65,21 @@ pub(super) struct World {
     pub(super) cameras: BTreeMap<String, Camera>,
     pub(super) workers: Vec<Worker>,
     pub(super) drain: Drain,
-    /// In the place of the drain.
+    /// If set, the simulation runs this handover instead of the drain.
     pub(super) camera_move: Option<CameraMove>,
     log: Vec<Action>,
-    /// Workers that were cut off by something that the drain did.
+    /// The workers that lost their stream because of the drain.
     pub(super) cut: Vec<String>,
     legs: u32,
-    /// What the draining node knows of legs elsewhere is so many looks old.
+    /// The gossip delay, in polls, with which the draining node learns about other nodes.
     pub(super) lag: usize,
-    /// Bits per second that the next owner can take on.
+    /// The next owner's spare bandwidth in bits per second.
     pub(super) spare: u64,
     heard: VecDeque<(Vec<ObservedLeg>, BTreeMap<StreamName, Owner>)>,
     most_away: usize,
-    /// More were away at once than those that had come back elsewhere by then allow.
+    /// Set if more cameras were reconnecting concurrently than the successful reconnects so far allow.
     too_many_away: bool,
-    /// Distribution nodes relay, and are at the next owner so many looks after it has the camera.
+    /// If set, distribution nodes use relays, which switch this many polls after the next owner has the camera.
     relays: Option<Patience>,
     is_watched: bool,
     pub(super) newcomers_until: Option<Mono>,
@@ -119,7 +120,7 @@ impl World {
         }
     }
 
-    /// The node stays in service, and hands over what its next owner delivers.
+    /// Creates a node that stays in service and hands over each camera that the next owner has.
     pub(super) fn moving_cameras(settings: DrainSettings) -> Self {
         let camera_move =
             CameraMove::begin(id("d1"), id("ingest-1"), settings.clone(), Mono(Duration::ZERO), UnixMillis(1_000_000));
@@ -195,7 +196,7 @@ impl World {
                 self.source_ends(stream.as_str(), |at| at.is_none_or(|node| pulls.contains(node)));
             }
         }
-        // One that never comes back is not waited for for ever.
+        // Cameras that never reconnect are not counted, because the drain stops waiting for them.
         let away =
             |camera: &&Camera| !camera.here && camera.elsewhere_after.is_some() && camera.elsewhere_since.is_none();
         let away = self.cameras.values().filter(away).count();
@@ -284,7 +285,7 @@ impl World {
         while self.heard.len() > self.lag + 1 {
             self.heard.pop_front();
         }
-        let (elsewhere, owners) = self.heard.front().cloned().expect("just put there");
+        let (elsewhere, owners) = self.heard.front().cloned().expect("an entry was just pushed");
         let cameras = self.cameras.iter().filter(|(_, camera)| camera.here).map(|(name, camera)| ObservedCamera {
             stream: id(name),
             source: camera.source,
@@ -328,7 +329,7 @@ impl World {
         }
     }
 
-    /// Those at the draining node itself, one for each camera: they go with it.
+    /// Returns one viewer per camera on the draining node. Each viewer disappears with its camera.
     fn viewers(&self) -> Vec<Reader> {
         let here = self.cameras.iter().filter(|(_, camera)| camera.here && self.is_watched);
         here.map(|(name, _)| Reader { session: format!("viewer {name}"), stream: name.clone() }).collect()
@@ -373,7 +374,7 @@ impl World {
                 return self.source_ends(name, |at| at.is_none_or(|node| pulls.contains(node)));
             }
             camera.gone_at = Some(looks);
-            // Its workers come back to where the stream then is.
+            // The camera's workers reconnect to wherever the stream is available next.
             for index in 0..self.workers.len() {
                 if self.workers[index].stream == name {
                     self.workers[index].leg = self.new_leg();
@@ -389,7 +390,7 @@ impl World {
         if session.starts_with("viewer ") {
             return;
         }
-        let leg = session.strip_prefix("session-").expect("a leg's");
+        let leg = session.strip_prefix("session-").expect("the session belongs to a leg");
         let worker = self.workers.iter_mut().find(|worker| worker.leg.as_str() == leg);
         if let Some(worker) = worker {
             self.cut.push(worker.name.clone());
@@ -397,7 +398,7 @@ impl World {
         }
     }
 
-    /// Who reads there loses its leg, and comes back to a node that gets the stream from the new owner.
+    /// Disconnects the stream's workers on the matching nodes. They reconnect to a node that pulls from the new owner.
     fn source_ends(&mut self, stream: &str, at: impl Fn(Option<&'static str>) -> bool) {
         for index in 0..self.workers.len() {
             let worker = &self.workers[index];
@@ -423,9 +424,9 @@ impl World {
     }
 
     fn restart_agent(&mut self) {
-        let saved = serde_json::to_string(&self.drain.lasting()).expect("a drain is JSON");
+        let saved = serde_json::to_string(&self.drain.lasting()).expect("the drain serializes");
         self.now += Duration::from_secs(1);
-        self.drain = serde_json::from_str(&saved).expect("and back");
+        self.drain = serde_json::from_str(&saved).expect("the drain deserializes");
         let actions = self.drain.resume(Mono(self.now), self.wall());
         self.log.extend(actions);
     }

@@ -1,4 +1,4 @@
-//! Behind a load balancer that sends newcomers for two minutes more.
+//! Tests drains behind a load balancer that keeps routing new connections to the node for two minutes.
 
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ fn world() -> World {
     world
 }
 
-/// When the worker had left, when each session was cut, and the record.
+/// Runs the drain. Returns when the worker moved, when each session was disconnected, and the record.
 fn run(world: &mut World, mut restarts_at: Option<Duration>) -> (Duration, Vec<Duration>, DrainRecord) {
     let (mut moved, mut cuts) = (None, Vec::new());
     loop {
         if restarts_at.take_if(|at| *at <= world.now).is_some() {
             world.restart_agent(SECOND);
-            // Its cloud is not asked yet.
+            // The restarted agent has not queried its cloud provider yet.
             world.newcomers_until = None;
         }
         let actions = world.look();
@@ -37,7 +37,7 @@ fn run(world: &mut World, mut restarts_at: Option<Duration>) -> (Duration, Vec<D
         for action in actions {
             match action {
                 Action::Disconnect { .. } => cuts.push(world.now),
-                Action::Ended(record) => return (moved.expect("it moves"), cuts, record),
+                Action::Ended(record) => return (moved.expect("the worker has moved"), cuts, record),
                 _ => {}
             }
         }
@@ -66,7 +66,7 @@ fn of_a_spot_machine_viewers_are_cut_as_late_as_it_lasts_and_nobody_waits_for_no
     assert!(moved < 10 * SECOND, "{moved:?}");
     assert!(cuts.len() == 3 && cuts[0] >= 90 * SECOND && spot.now < 115 * SECOND, "{cuts:?}, over at {:?}", spot.now);
 
-    // Nor earlier where they are more than the usual pace has time for.
+    // Disconnects start just as late when there are more viewers than the configured rate can handle in time.
     let mut many = world();
     many.drain.settings.disconnects_per_second = 1.0;
     many.drain.hurry(Mono::default(), 140 * SECOND);

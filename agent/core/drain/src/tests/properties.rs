@@ -1,3 +1,4 @@
+//! Property tests that run drains through random failures, restarts and client behavior.
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ fn conduct() -> impl Strategy<Value = Conduct> {
     ]
 }
 
-/// What happens to the surroundings at one look.
+/// A change in the environment during one poll.
 #[derive(Debug, Clone)]
 enum Fate {
     Nothing,
@@ -42,10 +43,10 @@ fn fate() -> impl Strategy<Value = Fate> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever happens: the drain ends in bounded time, phases come once and in order, every leg is told before it is
-    /// ordered to move, none is disconnected before the workers' deadline, and the record names every leg.
+    /// In every scenario, the drain finishes in bounded time and runs each phase once, in order. Every leg is notified
+    /// before it is told to move, is not disconnected before the worker deadline, and appears in the record.
     #[test]
-    fn every_drain_ends_in_order_and_cuts_no_worker_early(
+    fn phases_run_in_order_and_no_worker_is_disconnected_early(
         workers in prop::collection::vec((0..4u8, conduct()), 0..12),
         viewers in 0..30usize,
         pollers in prop::collection::vec(0..8u32, 0..3),
@@ -92,14 +93,14 @@ proptest! {
                 match action {
                     Action::Notify(legs) => told.extend(legs.into_iter().map(|leg| leg.leg)),
                     Action::Move(legs) => for leg in legs {
-                        prop_assert!(told.contains(&leg.leg), "{:?} was ordered to move untold", leg.leg);
+                        prop_assert!(told.contains(&leg.leg), "{:?} was told to move without a notice", leg.leg);
                         prop_assert!(!leg.candidates.is_empty());
                     },
                     Action::PhaseEntered(Phase::WorkerMigration) => phase_three_at = Some(world.now),
                     Action::Disconnect { session } if sessions_of_legs.contains(&session) => {
                         // A restart may count half of the deadline as spent.
                         let since = world.now.saturating_sub(phase_three_at.expect("phase three"));
-                        prop_assert!(since + Duration::from_secs(1) >= settings.worker_deadline / 2, "cut after {since:?}");
+                        prop_assert!(since + Duration::from_secs(1) >= settings.worker_deadline / 2, "disconnected after {since:?}");
                     }
                     Action::Ended(record) => ended = Some(record),
                     _ => {}

@@ -1,3 +1,4 @@
+//! Scenario tests for draining a distribution node.
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -59,7 +60,7 @@ fn what_a_worker_lost_that_was_cut_off_while_it_moved_is_in_the_record() {
     while !world.look().iter().any(|action| matches!(action, Action::Disconnect { .. })) {}
     world.look();
     let leg = leg(0, "cam1");
-    // It had lost 7 before.
+    // The worker had already lost 7 packets before the drain.
     world.drain.worker_reported(WorkerReport::Moved {
         drain: world.drain.id().clone(),
         worker: leg.worker,
@@ -100,7 +101,7 @@ fn the_balancer_must_poll_again_after_it_was_told() {
     let record = world.run();
     assert_eq!(record.phases[1].waiting_for, Vec::<String>::new());
     assert!(record.phases[1].seconds > 3.0, "the second poll comes after 4 s: {:?}", record.phases[1]);
-    assert_eq!(record.out_of_balancer_seconds, Some(2.0), "the first one is when it was told");
+    assert_eq!(record.out_of_balancer_seconds, Some(2.0), "the balancer learned of the drain at its first poll");
 }
 
 #[test]
@@ -134,7 +135,7 @@ fn viewers_are_disconnected_a_few_at_a_time_in_the_last_part_of_the_window() {
         assert!(world.now < Duration::from_secs(120));
     };
     assert_eq!((record.viewers_disconnected, record.viewers_left), (40, 0));
-    assert!(most_at_once <= 4, "{most_at_once} at once");
+    assert!(most_at_once <= 4, "{most_at_once} disconnects in one poll");
     assert!(first_cut.expect("some") > Duration::from_secs(48), "{first_cut:?}");
 }
 
@@ -187,7 +188,7 @@ fn viewers_that_leave_by_themselves_are_counted_and_end_the_phase() {
 #[test]
 fn a_batch_takes_no_more_than_its_share_of_the_spare_bandwidth() {
     let mut world = World::new(DrainSettings::default());
-    // Half of 8 Mbit/s carries two streams of 2 Mbit/s.
+    // Half of 8 Mbit/s fits two streams of 2 Mbit/s.
     world.candidates = vec![candidate("dist-2", Some(8_000_000), &["cam1"])];
     for _ in 0..6 {
         world = world.with_worker("cam1", Conduct::Moves { after: 2 });
@@ -236,7 +237,7 @@ fn a_leg_is_told_of_few_nodes_and_of_a_warm_one_among_them_however_many_there_ar
     };
     let first = notices(&world).remove(0).candidates;
     assert_eq!(first.len(), 3, "{first:?}");
-    // The order of nodes is kept, so this one is not among the first.
+    // The ranking is preserved, so this node does not move into the first three.
     let warm = world.candidates.iter_mut().find(|c| first.iter().all(|told| told.node != c.node)).expect("many");
     warm.warm.insert("cam1".parse().expect("valid"));
     let warm = warm.node.clone();
@@ -258,7 +259,7 @@ fn what_gossip_is_told_of_a_drain_fits_however_many_streams_are_read_and_all_are
         let camera = |leg: &crate::LegProgress| Some((leg.stream.clone(), CameraProgress::new(source?)));
         drain.cameras = drain.legs.values().filter_map(camera).collect();
         drain.legs.values_mut().for_each(|leg| leg.asked = is_moving);
-        // The longest names that nodes have, and more of them than can be named.
+        // Use node names of the maximum length, and more nodes than a report can list.
         let node = |number: usize| NodeId::new(format!("{:0128}", number % 400)).expect("valid");
         let order = |(leg, number): (&crate::LegProgress, _)| {
             (leg.stream.clone(), [0_usize, 1, 2].map(|n| node(number + n)).into())
@@ -267,9 +268,9 @@ fn what_gossip_is_told_of_a_drain_fits_however_many_streams_are_read_and_all_are
         let mut told = BTreeSet::new();
         while told.len() < 2_000 {
             let report = drain.report();
-            let length = serde_json::to_string(&report).expect("it is JSON").len();
+            let length = serde_json::to_string(&report).expect("the report serializes").len();
             assert!(length < MAX_GOSSIP_VALUE && !report.streams.is_empty(), "{length} bytes");
-            assert_eq!(report.moving.len(), if is_moving { report.streams.len() } else { 0 }, "each knows where to");
+            assert_eq!(report.moving.len(), if is_moving { report.streams.len() } else { 0 }, "every moving leg has its stream listed");
             for leg in drain.legs.values_mut().filter(|leg| report.streams.contains_key(&leg.stream)) {
                 leg.end = LegEnd::Moved(None);
             }
@@ -315,16 +316,16 @@ fn a_server_that_does_not_answer_is_never_taken_for_an_empty_one() {
 fn a_cancelled_drain_says_so_and_does_nothing_more() {
     let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Stays);
     world.look();
-    let actions = world.drain.cancel(Mono(world.now), world.wall()).expect("in time");
+    let actions = world.drain.cancel(Mono(world.now), world.wall()).expect("the drain can still be cancelled");
     assert!(matches!(&actions[..], [Action::Cancelled(record)] if record.outcome == DrainOutcome::Cancelled));
     assert_eq!(world.look(), []);
-    assert!(world.drain.cancel(Mono(world.now), world.wall()).is_err(), "twice");
+    assert!(world.drain.cancel(Mono(world.now), world.wall()).is_err(), "a drain cannot be cancelled twice");
 }
 
 #[test]
 fn cleanup_cannot_be_cancelled() {
     let mut world = World::new(DrainSettings::default());
-    // A server that says nothing keeps each phase to its deadline.
+    // An unresponsive server makes each phase last until its deadline.
     world.server_up = false;
     while world.drain.phase() != Phase::Cleanup {
         world.look();
@@ -348,11 +349,11 @@ fn an_agent_killed_in_any_phase_goes_on_and_ends_as_it_would_have() {
         }
         world.restart_agent(Duration::from_millis(700));
         let record = world.run();
-        assert_eq!(record.legs[0].how, LegEnd::Moved(NodeId::new("dist-2").ok()), "killed at look {look}");
+        assert_eq!(record.legs[0].how, LegEnd::Moved(NodeId::new("dist-2").ok()), "killed at poll {look}");
         assert_eq!(
             record.phases.iter().map(|phase| phase.phase).collect::<Vec<_>>(),
             Phase::ALL,
-            "killed at look {look}"
+            "killed at poll {look}"
         );
     }
 }
@@ -366,7 +367,7 @@ fn whoever_is_left_at_the_deadline_is_disconnected_at_the_pace_and_nobody_is_lef
     }
     let record = world.run();
     let third = &record.phases[2];
-    assert!(!third.timed_out, "12 s are needed at that pace, and given: {third:?}");
+    assert!(!third.timed_out, "the phase is extended by the 12 s that this rate needs: {third:?}");
     assert!(record.legs.iter().all(|leg| leg.how == LegEnd::Disconnected));
 }
 
@@ -389,7 +390,7 @@ fn a_worker_that_cannot_move_is_named_asked_again_later_and_holds_up_nobody() {
     let mut world = World::new(DrainSettings::default())
         .with_worker("cam1", Conduct::Stays)
         .with_worker("cam1", Conduct::Moves { after: 1 });
-    // Room for one leg at a time.
+    // The spare bandwidth allows one leg at a time.
     world.candidates = vec![candidate("dist-2", Some(1), &["cam1"])];
     let ordered = |actions: &[Action]| actions.iter().any(|action| matches!(action, Action::Move(_)));
     while !ordered(&world.look()) {}
@@ -400,7 +401,7 @@ fn a_worker_that_cannot_move_is_named_asked_again_later_and_holds_up_nobody() {
         leg: leg.leg,
         why: "no free decoder".into(),
     });
-    assert!(ordered(&world.look()), "the next one's turn");
+    assert!(ordered(&world.look()), "the next leg is told to move");
     let waiting_for = world.drain.view(Mono(world.now)).waiting_for;
     assert!(waiting_for.contains(&"worker-0 on cam1 cannot move: no free decoder".to_owned()), "{waiting_for:?}");
     world.restart_agent(Duration::from_secs(1));
@@ -415,7 +416,7 @@ fn an_agent_killed_before_it_told_a_worker_tells_it_after_its_restart() {
     let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Silent);
     let told = |actions: &[Action]| actions.iter().any(|action| matches!(action, Action::Notify(_)));
     assert!(told(&world.look()));
-    assert!(!told(&world.look()), "once is enough while the agent lives");
+    assert!(!told(&world.look()), "the notice is sent only once per agent run");
     world.restart_agent(Duration::from_secs(1));
     assert!(told(&world.look()));
 }
@@ -443,7 +444,7 @@ fn a_server_that_does_not_answer_is_not_taken_for_quiet() {
     world.server_up = false;
     let record = world.run();
     assert!(record.phases[1].timed_out, "{:?}", record.phases[1]);
-    assert_eq!(record.phases[1].waiting_for, ["MediaMTX has not said yet who is connected"]);
+    assert_eq!(record.phases[1].waiting_for, ["waiting for MediaMTX to list its sessions"]);
 }
 
 #[test]
@@ -460,7 +461,7 @@ fn a_phase_that_begins_between_two_looks_calls_nobody_silent() {
         actions.extend(more);
         goes_on = !actions.iter().any(|action| matches!(action, Action::Ended(_)));
     }
-    assert!(!said.is_empty() && !said.iter().any(|line| line.starts_with("MediaMTX has not said")), "{said:?}");
+    assert!(!said.is_empty() && !said.iter().any(|line| line.starts_with("waiting for MediaMTX to list")), "{said:?}");
 }
 
 #[test]
@@ -469,7 +470,7 @@ fn clients_that_connect_anew_all_the_time_do_not_fill_memory_or_disk() {
     let mut world = World::new(settings).with_worker("cam1", Conduct::Stays);
     let looks = 3_000;
     for n in 0..looks {
-        // One leg that stays, one with a new id at each look, and a reader and a viewer likewise.
+        // One leg stays connected. Another leg, a reader and a viewer get a new ID on every poll.
         world.workers.truncate(1);
         world.workers.push(super::world::Worker {
             leg: leg(n + 1, "cam1"),
@@ -486,7 +487,7 @@ fn clients_that_connect_anew_all_the_time_do_not_fill_memory_or_disk() {
         world.readers = vec![Reader { session: format!("reader-{n}"), stream: "cam1".into() }];
         world.look();
     }
-    let saved = serde_json::to_string(&world.drain.lasting()).expect("a drain is JSON").len();
+    let saved = serde_json::to_string(&world.drain.lasting()).expect("the drain serializes").len();
     assert!(saved < 1_000_000, "{saved} bytes");
     assert!(
         !world.drain.live.disconnecting.is_empty() && world.drain.live.disconnecting.len() < 50,
@@ -494,8 +495,8 @@ fn clients_that_connect_anew_all_the_time_do_not_fill_memory_or_disk() {
         world.drain.live.disconnecting.len()
     );
     let record = world.drain.record(world.wall(), mtxfleet_wire::DrainOutcome::Completed);
-    assert_eq!(record.legs.len() + record.legs_more as usize, looks + 1, "all are counted");
-    assert!(record.legs.iter().any(|leg| leg.worker.as_str() == "worker-0"), "who answered is named");
+    assert_eq!(record.legs.len() + record.legs_more as usize, looks + 1, "every leg is counted");
+    assert!(record.legs.iter().any(|leg| leg.worker.as_str() == "worker-0"), "the worker that acknowledged is listed");
     assert_eq!(record.viewers_left as usize, looks - 1);
 }
 
@@ -503,7 +504,7 @@ fn clients_that_connect_anew_all_the_time_do_not_fill_memory_or_disk() {
 fn sessions_that_do_not_end_do_not_take_the_turn_of_the_others() {
     let settings = DrainSettings { disconnects_per_second: 2.0, ..DrainSettings::default() };
     let mut world = World::new(settings);
-    // These stay whatever they are told; the last one goes.
+    // These sessions ignore disconnects. The session after them must still get its turn.
     let stuck: Vec<Reader> = (0..10).map(|n| Reader { session: format!("stuck-{n}"), stream: "cam1".into() }).collect();
     let last = Reader { session: "last".into(), stream: "cam1".into() };
     let asked = |world: &World| {
@@ -512,11 +513,11 @@ fn sessions_that_do_not_end_do_not_take_the_turn_of_the_others() {
     while !asked(&world) {
         world.readers = stuck.iter().cloned().chain([last.clone()]).collect();
         world.look();
-        assert!(world.now < Duration::from_secs(25), "never asked");
+        assert!(world.now < Duration::from_secs(25), "the last session was never disconnected");
     }
 }
 
-/// Not there yet, as last seen at this time.
+/// Returns the result of an archive check at time `at` that found `left` recordings not yet uploaded.
 fn archived(at: Duration, left: u32) -> Option<Archived> {
     Some(Archived { looked: Mono(at), left, why: (left > 0).then(|| "403".to_owned()) })
 }
@@ -525,7 +526,7 @@ fn archived(at: Duration, left: u32) -> Option<Archived> {
 fn a_machine_outlasts_every_deadline_until_its_recordings_are_in_the_archive() {
     let mut world = World::new(DrainSettings::default());
     world.archived = archived(Duration::ZERO, 0);
-    // Maintenance in two weeks is no reason to leave anything behind now.
+    // A termination scheduled in two weeks must not make the drain abandon recordings now.
     world.drain.hurry(Mono(Duration::ZERO), Duration::from_secs(14 * 24 * 3600));
     let hour = Duration::from_secs(3600);
     while world.now < hour {
@@ -533,16 +534,16 @@ fn a_machine_outlasts_every_deadline_until_its_recordings_are_in_the_archive() {
         world.archived = archived(if world.now < hour / 2 { Duration::ZERO } else { world.now }, 2);
     }
     let waits = world.drain.view(Mono(world.now)).waiting_for;
-    assert_eq!(waits, ["2 recording(s) are not in the archive, which this machine waits for: 403"]);
+    assert_eq!(waits, ["2 recording(s) are not archived yet, so this machine must keep running: 403"]);
     world.restart_agent(Duration::from_secs(1));
     world.archived = archived(hour, 0);
-    assert!(!world.look().iter().any(|action| matches!(action, Action::Ended(_))), "that was seen before");
+    assert!(!world.look().iter().any(|action| matches!(action, Action::Ended(_))), "an archive check from before the restart does not count");
     world.archived = archived(world.now, 0);
     let ended = world
         .look()
         .into_iter()
         .find_map(|action| if let Action::Ended(record) = action { Some(record) } else { None });
-    let record = ended.expect("all are there");
+    let record = ended.expect("the drain ends once all recordings are archived");
     assert_eq!((record.outcome, record.phases[4].timed_out), (DrainOutcome::Completed, false));
 }
 
@@ -558,7 +559,7 @@ fn a_machine_that_is_taken_away_says_what_it_could_not_save() {
         }
         let record = world.run();
         let ended = world.now.as_secs_f64();
-        assert!((54.0..56.0).contains(&ended), "as late as it can: {ended} of 60 s");
+        assert!((54.0..56.0).contains(&ended), "the drain should end as late as possible: {ended} of 60 s");
         assert!(
             record.phases[4].timed_out && record.phases[4].waiting_for[0].contains("3 recording(s)"),
             "{record:#?}"

@@ -1,5 +1,5 @@
-//! A draining node's surroundings, on virtual time: workers that obey (or not), viewers that leave (or not), balancers
-//! that poll (or not).
+//! Simulates the environment of a draining distribution node on virtual time. Workers, viewers and load balancers can
+//! each be set to cooperate or not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,11 +15,11 @@ pub(super) const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// How a worker behaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Conduct {
-    /// Acknowledges and moves, after so many looks.
+    /// Acknowledges the notice and moves `after` polls after the move command.
     Moves { after: u32 },
     /// Acknowledges and stays.
     Stays,
-    /// Says nothing and stays.
+    /// Neither acknowledges nor moves.
     Silent,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct World {
     pub(super) workers: Vec<Worker>,
     pub(super) readers: Vec<Reader>,
     pub(super) viewers: Vec<Reader>,
-    /// Each balancer polls at every so many looks; 0: never again.
+    /// Each balancer's polling interval, in simulation steps. Zero means that the balancer never polls.
     pub(super) pollers: BTreeMap<String, u32>,
     pub(super) polls: BTreeMap<String, Polls>,
     pub(super) candidates: Vec<Successor>,
@@ -108,7 +108,7 @@ impl World {
         UnixMillis(1_000_000 + self.now.as_millis() as u64)
     }
 
-    /// One look: the surroundings act, then the machine.
+    /// Simulates one poll interval. The environment acts first, then the drain.
     pub(super) fn look(&mut self) -> Vec<Action> {
         self.now += LOOK_EVERY;
         self.looks += 1;
@@ -198,9 +198,9 @@ impl World {
         }
     }
 
-    /// Looks until the drain is over; fails when that takes longer than its deadlines allow.
+    /// Polls until the drain ends. Panics if that takes longer than the deadlines allow.
     pub(super) fn run(&mut self) -> DrainRecord {
-        // Deadlines, the pace of disconnections on top of two phases, and a look for each phase.
+        // This covers all deadlines, the disconnect grace periods of two phases, and one poll per phase.
         let longest = Duration::from_secs(600);
         while self.now < longest {
             for action in self.look() {
@@ -212,11 +212,11 @@ impl World {
         panic!("the drain did not end within {longest:?}: {:?}", self.drain.view(Mono(self.now)));
     }
 
-    /// The agent was killed, and another takes up what was on disk after `away`.
+    /// Simulates an agent that is killed and resumes from its saved state after `downtime`.
     pub(super) fn restart_agent(&mut self, away: Duration) {
-        let saved = serde_json::to_string(&self.drain).expect("a drain is JSON");
+        let saved = serde_json::to_string(&self.drain).expect("the drain serializes");
         self.now += away;
-        self.drain = serde_json::from_str(&saved).expect("and back");
+        self.drain = serde_json::from_str(&saved).expect("the drain deserializes");
         self.polls.clear();
         let actions = self.drain.resume(Mono(self.now), self.wall());
         self.log.extend(actions);

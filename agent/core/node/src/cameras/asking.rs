@@ -1,50 +1,57 @@
-//! A camera that delivers nothing is asked why, by this agent in MediaMTX's place:
+//! Probes cameras that deliver nothing, to find out why. The agent removes the camera's path from MediaMTX and connects
+//! to the camera itself:
 //!
 //! ```text
-//!  tried by MediaMTX --3 s--> spared: MediaMTX has no path of it --> asked --+--> it answers, or is away: tried by MediaMTX again
+//!  MediaMTX tries -----3 s--> waiting: path removed -------------> probing --+--> camera answers or is down: MediaMTX tries again
 //!                               ^                                            |
-//!                               +------ for 1, 4, 16, 16, ... minutes -------+--> it refuses the login
+//!                               +------ for 1, 4, 16, 16, ... minutes -------+--> camera rejects the credentials
 //! ```
-//! MediaMTX alone would log in with a wrong password every 5 s, until the camera locks everybody out. So one that wants a login is
-//! asked before MediaMTX has its path for the first time, and of all behind one login one after the other.
+//! MediaMTX would retry a wrong password every 5 s until the camera locks the account. A camera that needs credentials
+//! is therefore probed before MediaMTX first gets its path, and cameras that share credentials are probed one at a
+//! time.
 //!
-//! MediaMTX also waits 5 s before it connects again to a camera that has just hung up. Such a one is asked at once, and again within
-//! moments while it starts: as soon as it answers, its path is put back, and MediaMTX connects without a wait. One that hangs up
-//! again and again is left to MediaMTX.
+//! MediaMTX also waits 5 s before it reconnects to a camera that has just disconnected. The agent probes such a camera
+//! immediately, and repeatedly while the camera restarts. As soon as the camera answers, its path is restored and
+//! MediaMTX connects without delay. A camera that keeps disconnecting is left to MediaMTX.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mtxfleet_wire::{CameraFault, Mono, StreamName};
 
-/// MediaMTX tries again after 5 s: by then a password is known to be wrong.
+/// How long a camera may deliver nothing before it is probed. This is shorter than MediaMTX's 5 s retry interval, so a
+/// wrong password is detected before the retry.
 const ASKED_AFTER: Duration = Duration::from_secs(3);
-/// MediaMTX takes longer for each change of its paths the more it has, and all cameras of a site may be away.
+/// The maximum number of paths removed at a time. Each path change takes MediaMTX longer the more paths it has, and all
+/// cameras of a site may fail together.
 pub const AT_ONCE: usize = 8;
 
-/// One that has just hung up may be back at any moment for so long ...
+/// For this long after a disconnect, the camera is assumed to be restarting and is probed frequently.
 const STARTS_FOR: Duration = Duration::from_secs(4);
-/// ... and is asked as often, or later by half of the time that it has been away.
+/// The minimum delay between probes of a restarting camera. The delay grows to half of the time that the camera has
+/// been down.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// One that hangs up sooner than this has not been back.
+/// A camera must deliver for this long to count as recovered.
 const STEADY: Duration = Duration::from_secs(2);
 
-/// Until a camera is asked for the second time. Cameras lock their users out after 5 to 7 wrong logins within minutes.
+/// The delay before a camera's second probe. Cameras lock an account after 5 to 7 failed authentications within
+/// minutes.
 pub const AGAIN_AFTER: Duration = Duration::from_secs(60);
 const LATER_BY: u32 = 4;
 const LONGEST_PAUSE: Duration = Duration::from_secs(16 * 60);
 
-/// A refusal comes sooner, and others behind the same login need not wait for one that says nothing.
+/// A camera that rejects credentials does so within this time. After it, other cameras with the same credentials stop
+/// waiting for the probe.
 const REFUSES_WITHIN: Duration = Duration::from_secs(2);
 const HEARD_AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// What another node hears a device say counts for so long.
+/// Authentication failures reported by other nodes are honoured only for this long after a camera stops delivering.
 const HEEDED_FOR: Duration = Duration::from_secs(120);
-/// An answer takes 16 s at most.
+/// A probe without a result is abandoned after this long. Probes take at most 16 s.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
-/// MediaMTX says that a path is gone a moment before it hangs up on the camera.
+/// MediaMTX reports a path as removed up to this long before it disconnects from the camera.
 const HANGS_UP_WITHIN: Duration = Duration::from_millis(300);
 
-/// By name, what the inventory says of each camera by its hash.
+/// The probe state of each camera that delivers nothing, by stream name.
 #[derive(Debug, Default)]
 pub struct Asking(BTreeMap<StreamName, SilentCamera>);
 
@@ -54,17 +61,18 @@ struct SilentCamera {
     state: Stage,
     why: Option<CameraFault>,
     since: Mono,
-    /// It delivered until then.
+    /// Whether the camera was delivering until it disconnected at `since`.
     hung_up: bool,
-    /// Since when it delivers again.
+    /// When the camera started to deliver again.
     back: Option<Mono>,
-    /// MediaMTX may still be connected to it.
+    /// Whether MediaMTX may still be connected to the camera.
     is_connected: bool,
-    /// In a row that took a longer pause each: refusals, or answers after which MediaMTX got nothing.
+    /// The number of consecutive failures, which determines the back-off. A failure is a rejected probe, or a probe
+    /// after which MediaMTX still received nothing.
     in_vain: u32,
-    /// The refusal is another node's.
+    /// Whether the authentication failure was reported by another node.
     is_heard: bool,
-    /// Until when it is known to have been away.
+    /// The last time at which the camera was known to be down.
     away: Mono,
 }
 
@@ -75,14 +83,14 @@ enum Stage {
     Asked { since: Mono },
 }
 
-/// What is known of a camera that is pulled here, or will be.
+/// The current state of a camera that this node pulls or is about to pull.
 #[derive(Debug, Clone, Copy)]
 pub struct CameraState<'a> {
     pub stream: &'a StreamName,
     pub hash: &'a str,
-    /// `None` where MediaMTX lists no such path.
+    /// Whether the camera's path is available. `None` if MediaMTX has no such path.
     pub available: Option<bool>,
-    /// No other node is to have it.
+    /// Whether the camera stays on this node, rather than moving to another.
     pub stays: bool,
 }
 
@@ -93,8 +101,8 @@ impl CameraState<'_> {
 }
 
 impl Asking {
-    /// What MediaMTX was seen to have at `looked`. `delivered` says whether a camera did at the look before, `in_mediamtx` which paths
-    /// MediaMTX has by now.
+    /// Updates the probe states from the MediaMTX sample taken at `sampled_at`. `delivered` tells whether a camera was
+    /// delivering in the previous sample. `in_mediamtx` holds the paths that MediaMTX has now.
     pub fn look<'a>(
         &mut self,
         now: Mono,
@@ -120,7 +128,7 @@ impl Asking {
         let mut slots = AT_ONCE.saturating_sub(self.0.iter().filter(leaves).count());
         for (stream, camera) in &mut self.0 {
             match camera.state {
-                // MediaMTX may have much to do before it tries.
+                // MediaMTX has not listed the path yet, and may be too busy to have tried it.
                 Stage::Tried { since, until } if cameras.get(stream).is_some_and(|seen| seen.available.is_none()) => {
                     camera.state = Stage::Tried { since, until: until.max(now + ASKED_AFTER) };
                 }
@@ -137,8 +145,8 @@ impl Asking {
         }
     }
 
-    /// A camera that MediaMTX has not had yet with this login is asked first, after so many times in vain; not now where another was
-    /// refused that logs in as it does.
+    /// Schedules a probe for a camera before MediaMTX uses its credentials for the first time. `failures` is the
+    /// initial failure count. The probe is delayed if the same credentials were rejected for another camera.
     pub fn begin(
         &mut self,
         from: Mono,
@@ -161,36 +169,37 @@ impl Asking {
         self.0.contains_key(stream)
     }
 
-    /// Cameras whose login is tried in MediaMTX's place, or was refused.
+    /// Returns the cameras that are withheld from MediaMTX because their credentials are being probed or were rejected.
     pub fn held(&self) -> impl Iterator<Item = &StreamName> {
         let is_held = |camera: &SilentCamera| camera.is_held() && camera.why != Some(CameraFault::Forbidden);
         self.0.iter().filter(move |(_, camera)| is_held(camera)).map(|(stream, _)| stream)
     }
 
-    /// Cameras that have taken their login, and have not delivered for long.
+    /// Returns the cameras that accepted their credentials but are not delivering steadily yet.
     pub fn let_in(&self) -> impl Iterator<Item = &StreamName> {
         let is_let_in = |camera: &SilentCamera| camera.why == Some(CameraFault::SendsNothing);
         self.0.iter().filter(move |(_, camera)| is_let_in(camera)).map(|(stream, _)| stream)
     }
 
-    /// Whether it has just taken its login: it may deliver in a moment.
+    /// Whether the camera has just accepted its credentials and may start to deliver shortly.
     pub fn was_let_in(&self, now: Mono, stream: &StreamName) -> bool {
         let is_new = |state| matches!(state, Stage::Tried { since, .. } if now.since(since) < AGAIN_AFTER);
         self.0.get(stream).is_some_and(|camera| camera.why == Some(CameraFault::SendsNothing) && is_new(camera.state))
     }
 
-    /// Whether MediaMTX must not try this camera now.
+    /// Whether the camera's path must currently be kept out of MediaMTX.
     pub fn holds(&self, stream: &StreamName) -> bool {
         self.0.get(stream).is_some_and(SilentCamera::is_held)
     }
 
-    /// Whether one that has just hung up may be back at any moment.
+    /// Whether a camera that has just disconnected may return at any moment.
     pub fn awaits(&self, now: Mono) -> bool {
         self.0.values().any(|camera| camera.starts(now))
     }
 
-    /// Those to be asked now, or after a moment, each once. Their paths are gone from MediaMTX, and nobody else is asked who has
-    /// the same login. `may_ask` is told for how long each may have been there.
+    /// Marks the cameras that are due as being probed, and returns each with the delay before its probe. A camera is
+    /// due once its path is gone from MediaMTX and no other probe uses the same credentials. `may_probe` receives the
+    /// time since the camera was last known to be down.
     pub fn take_due(
         &mut self,
         now: Mono,
@@ -201,7 +210,8 @@ impl Asking {
         let (mut asked, mut due) = (Vec::new(), Vec::new());
         for (stream, camera) in &self.0 {
             match camera.state {
-                // Channels without a camera keep those from nothing that delivered until now.
+                // Record `disconnected`, so that a recorder's empty channels do not delay cameras that were delivering
+                // until now.
                 Stage::Asked { since } if now.since(since) < REFUSES_WITHIN => {
                     asked.push((stream.clone(), camera.hung_up));
                 }
@@ -227,7 +237,7 @@ impl Asking {
         taken
     }
 
-    /// True: the camera answers as it should, and MediaMTX is to try it anew.
+    /// Records the result of a probe. Returns true if the camera answered correctly and MediaMTX should try it again.
     pub fn answered(&mut self, now: Mono, stream: &StreamName, hash: &str, answer: Result<(), CameraFault>) -> bool {
         let is_asked = |camera: &&mut SilentCamera| camera.hash == hash && matches!(camera.state, Stage::Asked { .. });
         let Some(camera) = self.0.get_mut(stream).filter(is_asked) else { return false };
@@ -241,7 +251,8 @@ impl Asking {
                 let pause = FIRST_PAUSE.max(now.since(camera.since) / 2);
                 camera.state = Stage::Spared { until: now + pause };
             }
-            // MediaMTX may understand it all the same, and goes on should this agent not.
+            // Hand the camera back. MediaMTX may succeed where the probe failed, and keeps retrying if this agent
+            // stops.
             _ => {
                 camera.in_vain += 1;
                 camera.is_tried(now, pause(camera.in_vain));
@@ -250,8 +261,11 @@ impl Asking {
         answer.is_ok()
     }
 
-    /// These `others` log in as `refused` does: one of all is asked at each further try, in turn, since the right to see one camera is no
-    /// right to see another. `at_once`: another one without a pause, and those behind it while it says nothing.
+    /// Applies the authentication failure of `refused` to `others`, which use the same credentials. Each later attempt
+    /// probes a different camera, because a user may have access to some cameras and not to others.
+    ///
+    /// If `immediately` is set, a second camera is probed without delay, and further cameras follow if it does not
+    /// respond.
     pub fn share_refusal<'a>(
         &mut self,
         now: Mono,
@@ -262,14 +276,14 @@ impl Asking {
         let Some(SilentCamera { state: Stage::Spared { until }, in_vain, .. }) = self.0.get(refused) else { return };
         let (until, in_vain) = (*until, *in_vain);
         let waits = |stream: &&StreamName| {
-            // The login of these was taken.
+            // These cameras accepted the credentials.
             let is_let_in = |why| matches!(why, Some(CameraFault::SendsNothing | CameraFault::NoSuchStream));
             let waits = |camera: &SilentCamera| !matches!(camera.state, Stage::Asked { .. }) && !is_let_in(camera.why);
             self.0.get(*stream).is_some_and(waits)
         };
         let others: BTreeSet<StreamName> = others.filter(waits).cloned().collect();
         let untried: Vec<&StreamName> = others.iter().filter(|other| !self.is_refused(other)).collect();
-        // Channels that a user may not see are often in a row.
+        // Forbidden channels are often adjacent, so try the last and the middle one.
         let (last, middle) = (untried.last().copied(), untried.get(untried.len() / 2).copied());
         if at_once && last.is_some() {
             for stream in &others {
@@ -290,7 +304,8 @@ impl Asking {
         }
     }
 
-    /// The login of these was taken: MediaMTX tries them. Those that were refused only where one that was refused itself is let in now.
+    /// Hands `streams` back to MediaMTX because their credentials were accepted. Cameras that rejected the credentials
+    /// earlier are included only if `with_refused` is set.
     pub fn try_again<'a>(&mut self, now: Mono, streams: impl Iterator<Item = &'a StreamName>, with_refused: bool) {
         for stream in streams {
             let is_meant = |camera: &&mut SilentCamera| {
@@ -300,23 +315,25 @@ impl Asking {
         }
     }
 
-    /// Those that are to be asked now.
+    /// Returns the cameras whose next probe is due.
     pub fn due(&self, now: Mono) -> Vec<StreamName> {
         let is_due = |camera: &SilentCamera| matches!(camera.state, Stage::Spared { until } if until <= now);
         self.0.iter().filter(|(_, camera)| is_due(camera)).map(|(stream, _)| stream.clone()).collect()
     }
 
-    /// Another node's agent says that this camera's login is refused. Not heeded for ever: that may be about one of its own cameras.
+    /// Records that another node reports this camera's credentials as rejected. The report is honoured only for a
+    /// limited time, because it may apply to just one of that node's cameras.
     pub fn hear_refusal(&mut self, now: Mono, stream: &StreamName) {
         if let Some(camera) = self.0.get_mut(stream).filter(|camera| now.since(camera.since) < HEEDED_FOR) {
-            // The other node may be about to hear that this was about one camera.
+            // Check again soon, because the other node may be about to learn that only one camera was affected.
             let until = now + if camera.is_heard { FORGOTTEN_AFTER } else { HEARD_AGAIN_AFTER };
             camera.state = Stage::Spared { until };
             (camera.why, camera.is_heard, camera.in_vain) = (Some(CameraFault::Password), true, 2);
         }
     }
 
-    /// No login was tried: the camera was away. MediaMTX is not to try one that nobody has seen working.
+    /// Schedules another probe because the camera was down and the credentials were not tested. MediaMTX must not use
+    /// credentials that are unverified.
     pub fn ask_again(&mut self, now: Mono, stream: &StreamName) {
         if let Some(camera) = self.0.get_mut(stream).filter(|camera| !camera.is_held()) {
             camera.state = Stage::Spared { until: now + ASKED_AFTER };
@@ -324,13 +341,14 @@ impl Asking {
         }
     }
 
-    /// Cameras whose device has refused this agent, or another of its cameras.
+    /// Returns the cameras whose credentials were rejected in a probe by this agent, either of that camera or of
+    /// another on the same device.
     pub fn refused_here(&self) -> impl Iterator<Item = &StreamName> {
         let is_refused = |camera: &SilentCamera| camera.why == Some(CameraFault::Password) && !camera.is_heard;
         self.0.iter().filter(move |(_, camera)| is_refused(camera)).map(|(stream, _)| stream)
     }
 
-    /// False where nothing was known.
+    /// Discards the camera's probe state. Returns false if there was none.
     pub fn forget(&mut self, stream: &StreamName) -> bool {
         self.0.remove(stream).is_some()
     }
@@ -343,12 +361,13 @@ impl Asking {
         self.0.get(stream).is_some_and(|camera| camera.why.is_some())
     }
 
-    /// Others of its login were let in when it was refused.
+    /// Whether the camera rejected credentials that other cameras on the device accept.
     pub fn is_forbidden(&self, stream: &StreamName) -> bool {
         self.0.get(stream).is_some_and(|camera| camera.why == Some(CameraFault::Forbidden))
     }
 
-    /// `None` also for a moment after it has answered as it should: MediaMTX is about to get something.
+    /// Returns why the camera delivers nothing. Returns `None` for a moment after a successful probe, because MediaMTX
+    /// is about to receive data.
     pub fn why(&self, now: Mono, stream: &StreamName) -> Option<CameraFault> {
         let camera = self.0.get(stream)?;
         let is_new = matches!(camera.state, Stage::Tried { since, .. } if now.since(since) < ASKED_AFTER);
@@ -377,7 +396,7 @@ impl SilentCamera {
         }
     }
 
-    /// MediaMTX is to have no path of it.
+    /// Whether the camera's path must be kept out of MediaMTX.
     const fn is_held(&self) -> bool {
         !matches!(self.state, Stage::Tried { .. })
     }
@@ -394,7 +413,7 @@ impl SilentCamera {
         self.hung_up && self.back.is_none() && now.since(self.since) < STARTS_FOR
     }
 
-    /// Whether it has delivered for a while. A look may be older than MediaMTX's last order.
+    /// Whether the camera has delivered steadily. Samples taken before its path was restored are ignored.
     fn is_back(&mut self, now: Mono, looked: Mono, delivers: bool) -> bool {
         match self.state {
             Stage::Tried { since, .. } if since < looked && delivers => {
@@ -408,7 +427,7 @@ impl SilentCamera {
     }
 }
 
-/// After so many tries in vain.
+/// Returns the back-off delay after the given number of consecutive failures.
 fn pause(in_vain: u32) -> Duration {
     AGAIN_AFTER.saturating_mul(LATER_BY.saturating_pow(in_vain.saturating_sub(1))).min(LONGEST_PAUSE)
 }
@@ -421,13 +440,14 @@ mod tests {
         (0..count).map(|n| StreamName::new(format!("cam{n:02}")).expect("valid")).collect()
     }
 
-    /// Cameras that deliver nothing, in front of a MediaMTX that has a path of each, ten looks a second.
+    /// A simulated site whose cameras deliver nothing. MediaMTX has a path for each and is sampled ten times per
+    /// second.
     struct Site {
         asking: Asking,
         cameras: Vec<StreamName>,
-        /// Behind one login, or each behind its own.
+        /// Whether all cameras share the same credentials.
         alike: bool,
-        /// They delivered until now.
+        /// Whether the cameras were delivering until the simulation started.
         hang_up: bool,
         answer: Result<(), CameraFault>,
         tenth: u64,
@@ -438,7 +458,8 @@ mod tests {
             Self { asking: Asking::default(), cameras: names(count), alike: false, hang_up: false, answer, tenth: 0 }
         }
 
-        /// In tenths of a second, when which was asked, and how often MediaMTX tried one.
+        /// Runs for `tenths` tenths of a second. Returns the time and camera of each probe, and the number of samples
+        /// in which MediaMTX had a camera's path.
         fn pass(&mut self, tenths: u64) -> (Vec<(u64, StreamName)>, usize) {
             let (mut asked, mut tries) = (Vec::new(), 0);
             for tenth in self.tenth..self.tenth + tenths {
@@ -469,8 +490,8 @@ mod tests {
     fn a_camera_that_refuses_the_login_is_asked_ever_more_seldom_and_tried_by_nobody_meanwhile() {
         let mut site = Site::new(1, Err(CameraFault::Password));
         let (asked, tries) = site.pass(36_000);
-        assert_eq!(times(&asked), [30, 630, 3_030, 12_630, 22_230, 31_830], "three logins in the first ten minutes");
-        assert_eq!(tries, 30, "MediaMTX has it for three seconds");
+        assert_eq!(times(&asked), [30, 630, 3_030, 12_630, 22_230, 31_830], "three attempts in the first ten minutes");
+        assert_eq!(tries, 30, "MediaMTX has the path for three seconds");
     }
 
     #[test]
@@ -479,7 +500,7 @@ mod tests {
             let mut site = Site::new(1, Err(fault));
             assert_eq!(times(&site.pass(4_000).0), [30, 630, 3_030]);
             assert_eq!(site.asking.why(Mono(Duration::from_secs(400)), &site.cameras[0]), Some(fault));
-            assert!(!site.asking.holds(&site.cameras[0]), "it goes on without this agent");
+            assert!(!site.asking.holds(&site.cameras[0]), "MediaMTX keeps retrying without the agent");
         }
     }
 
@@ -488,7 +509,7 @@ mod tests {
         let (mut asking, names, mut asked) = (Asking::default(), names(1), 0);
         let there = BTreeSet::from([names[0].clone()]);
         for tenth in 0..300 {
-            // Half a second each.
+            // The camera alternates between up and down every half second.
             let (now, delivers) = (Mono(Duration::from_millis(100 * tenth)), tenth / 5 % 2 == 0);
             let seen = CameraState { stream: &names[0], hash: "1", available: Some(delivers), stays: true };
             asking.look(now, now, [seen].into_iter(), |_| tenth / 5 % 2 == 1 && tenth % 5 == 0, &there);
@@ -505,13 +526,13 @@ mod tests {
         let (mut asking, names) = (Asking::default(), names(1));
         asking.begin(Mono(Duration::ZERO), 0, &names[0], "1", |_| false);
         let due = asking.take_due(Mono(Duration::ZERO), &BTreeSet::from([names[0].clone()]), |_, _| false, |_, _| true);
-        assert_eq!(due, [], "MediaMTX may be connected to it");
+        assert_eq!(due, [], "MediaMTX may still be connected to the camera");
         let due = asking.take_due(Mono(Duration::ZERO), &BTreeSet::new(), |_, _| false, |_, _| true);
         assert_eq!(due, [(names[0].clone(), Duration::ZERO)]);
-        assert!(!asking.answered(Mono(Duration::ZERO), &names[0], "0", Ok(())), "of an entry that is no more");
+        assert!(!asking.answered(Mono(Duration::ZERO), &names[0], "0", Ok(())), "the result is for an outdated inventory entry");
         let seen = CameraState { stream: &names[0], hash: "2", available: None, stays: true };
         asking.look(Mono(Duration::ZERO), Mono(Duration::ZERO), [seen].into_iter(), |_| false, &BTreeSet::new());
-        assert!(!asking.knows(&names[0]), "its password is another now");
+        assert!(!asking.knows(&names[0]), "the camera's password has changed");
     }
 
     #[test]
@@ -533,7 +554,7 @@ mod tests {
         let due =
             |asking: &mut Asking| asking.take_due(Mono(Duration::ZERO), &BTreeSet::new(), |_, _| true, |_, _| true);
         assert_eq!(due(&mut asking), [(names[0].clone(), Duration::ZERO)]);
-        assert_eq!(due(&mut asking), [], "a recorder locks its users out after five wrong logins");
+        assert_eq!(due(&mut asking), [], "a recorder locks the account after five failed attempts");
         assert!(asking.answered(Mono(Duration::ZERO), &names[0], "1", Ok(())));
         asking.try_again(Mono(Duration::ZERO), names[1..].iter(), false);
         assert!(!names.iter().any(|name| asking.holds(name)));

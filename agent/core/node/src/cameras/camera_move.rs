@@ -1,7 +1,8 @@
-//! Cameras that another node is to have and delivers, while this one stays in service: their readers are led over by the
-//! machine of crate `drain`, as in a drain.
+//! Hands cameras over to their next owner while this node stays in service. The `drain` crate's state machine migrates
+//! their readers, as it does in a drain.
 //!
-//! Workers are told as in a drain, too: by Redis, and by every agent, which derives the orders from this node's gossip.
+//! Workers are also notified as in a drain: through Redis, and by every agent, which derives the move commands from
+//! this node's gossip.
 
 use mtxfleet_drain::{Action, CameraMove, IngestionSide, Observation, Successor};
 use mtxfleet_wire::{Bitrate, DrainId, DrainNotice, EventKind, MoveOrder, NodeState, Role, StreamName, WorkerReport};
@@ -11,10 +12,10 @@ use crate::View;
 use crate::outbox::Outbox;
 
 impl Cameras {
-    /// One step with what is seen now; begins when there is something to hand over.
+    /// Advances the handover, or starts one if there are cameras to hand over.
     pub(super) fn lead_readers_over(&mut self, view: View<'_>, out: &mut Outbox) {
         if view.state != NodeState::Active {
-            // A drain leads over who is still here; those that bridge know the way back.
+            // The drain migrates the remaining readers. Workers that are bridging return without further commands.
             return self.end_camera_move(view, out);
         }
         let leaving: Vec<StreamName> =
@@ -25,7 +26,7 @@ impl Cameras {
             None if leaving.is_empty() => return,
             None => {
                 let id = DrainId::new(format!("{me}.cameras.{}", view.now.wall.0));
-                let id = id.expect("a node id, a word, a number and two dots are a valid drain id");
+                let id = id.expect("a node ID, a word and a number joined by dots form a valid drain ID");
                 CameraMove::begin(id, me.clone(), view.settings.drain.clone(), view.now.mono, view.now.wall)
             }
         };
@@ -39,7 +40,7 @@ impl Cameras {
                 }
                 Action::Move(legs) => out.announce(EventKind::DrainMove(MoveOrder { drain, node, legs })),
                 Action::Disconnect { session } => out.extend(view.server.readers.disconnect(session)),
-                // Of a whole drain only.
+                // Only a full drain produces these actions.
                 Action::PhaseEntered(_) | Action::Cancelled(_) | Action::Decline(_) | Action::Ended(_) => {}
             }
         }
@@ -76,9 +77,9 @@ impl Cameras {
     }
 }
 
-/// The next owners, with this node's part of what they can carry: each node that hands cameras over takes as much.
+/// Returns the next owners, with their spare capacity divided equally among all nodes that are handing over cameras.
 fn next_owners_in_part(view: View<'_>, side: &IngestionSide) -> Vec<Successor> {
-    // This one has not said it yet, where it has just begun.
+    // Count this node explicitly, because it may not have gossiped its handover yet.
     let nodes =
         view.fleet.everyone_alive().filter(|member| member.peer.moves.is_some() || view.is_me(member)).count() as u64;
     let mut candidates = view.candidates(Role::Ingestion);

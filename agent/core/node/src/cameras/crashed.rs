@@ -1,6 +1,6 @@
-//! Cameras of a node that has most likely crashed: gossip suspects it, and its RTSP port is silent too. The others take them
-//! then, and not some seconds later, when it counts as dead: a second connection does most cameras no harm. Where the node is
-//! back after all, it gets them back as any camera that another node is to have.
+//! Takes over the cameras of a node that has probably crashed: gossip suspects it, and its RTSP port does not respond.
+//! This is several seconds faster than waiting until the node is declared dead, and a second connection is harmless for
+//! most cameras. If the node returns, it gets its cameras back through a normal handover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +19,7 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Crashed {
     suspects: BTreeMap<NodeId, Suspect>,
-    /// Without the silent ones of them: for which inventory and which takers this was worked out, and where each camera goes.
+    /// The inputs of `placed`: the inventory hash, and the eligible nodes without the crashed ones.
     placed_of: Option<(String, BTreeSet<NodeId>)>,
     placed: BTreeMap<StreamName, NodeId>,
 }
@@ -31,13 +31,13 @@ struct Suspect {
 }
 
 impl Cameras {
-    /// Asks those that are suspected for a sign of life, and places their cameras without them.
+    /// Probes the RTSP ports of suspect nodes, and computes a placement without the nodes that do not respond.
     pub(super) fn look_for_crashed(&mut self, view: View<'_>, out: &mut Outbox) {
         let Self { crashed, placed_of: Some((hash, takers)), inventory: Some(inventory), .. } = self else { return };
         let suspects: BTreeMap<&NodeId, &String> = takers
             .iter()
             .filter_map(|taker| view.fleet.get(taker))
-            // Who hears nobody is away itself.
+            // If this node has lost contact with all peers, the fault is probably its own.
             .filter(|member| member.liveness == Liveness::Suspect && !view.is_cut_off())
             .filter_map(|member| Some((&member.peer.node, &member.peer.facts.as_ref()?.rtsp)))
             .collect();
@@ -71,7 +71,7 @@ impl Cameras {
         }
     }
 
-    /// Whether the node that is to have this camera has crashed, and this one takes it.
+    /// Whether this node takes the camera over because its assigned node has crashed.
     pub(super) fn takes_from_crashed(&self, view: View<'_>, stream: &StreamName) -> bool {
         self.placed.get(stream).is_some_and(|target| self.crashed.has(target))
             && self.crashed.placed.get(stream) == Some(&view.settings.id)

@@ -1,11 +1,12 @@
-//! Logins at cameras: a recorder locks its users out after a few wrong passwords, and has many cameras behind one login.
+//! Tracks which camera credentials work, to avoid account lockouts. A network video recorder serves many cameras with
+//! one set of credentials, and locks the account after a few wrong passwords.
 //!
-//! - A login that has changed is used from the next connection on. What delivers is left alone.
-//! - One that nobody is known to have seen working is tried by this agent before MediaMTX has it (`asking`), with one camera of all
-//!   behind it, and in the whole fleet by one node first.
-//! - Where the new one is refused, the one before is tried once more.
-//! - A recorder may refuse one channel alone, which this user may not see. So a second one is asked at once, but for a device that has
-//!   refused another login before.
+//! - Changed credentials apply from the next connection. A camera that is delivering is not interrupted.
+//! - The agent probes unverified credentials (`probes`) before MediaMTX gets them. One node probes first, with one
+//!   camera.
+//! - If new credentials are rejected, the previous ones are tried once more.
+//! - A recorder may deny access to a single channel, so a second channel is probed immediately after a rejection. That
+//!   is skipped if the device has recently rejected other credentials.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,34 +23,37 @@ use crate::event::PullsReport;
 use crate::inventory::{Camera, Inventory};
 use crate::outbox::Outbox;
 
-/// The node that tries a login first, and gossip, take no longer.
+/// How long to wait for the node that probes a set of credentials first to gossip its result.
 const HEARD_WITHIN: Duration = Duration::from_secs(5);
 
-/// Devices count the wrong logins of so long.
+/// The period over which devices are assumed to count failed authentications.
 const COUNTED_FOR: Duration = Duration::from_secs(30 * 60);
 
-/// So many refused logins are told to the others.
+/// The maximum number of rejected credentials that this node gossips.
 const TOLD: usize = 32;
 
-/// What cameras' logins have shown so far.
+/// What is known so far about which camera credentials work.
 #[derive(Debug, Default)]
 pub(super) struct Logins {
-    /// Cameras pulled here that delivered at the last look.
+    /// The cameras pulled here that were delivering in the latest sample.
     delivered: BTreeSet<StreamName>,
-    /// What each was pulled with when it delivered last.
+    /// The inventory entry with which each camera last delivered.
     proven: BTreeMap<StreamName, Arc<Camera>>,
-    /// Cameras whose newer login was refused, by the hash of their entry, and from when on it may be tried again.
+    /// Cameras whose new credentials were rejected, with the hash of the rejected entry and the earliest time to retry
+    /// it.
     refused: BTreeMap<StreamName, (String, Mono)>,
-    /// Logins that were refused here within [`AGAIN_AFTER`].
+    /// Credentials that were rejected here within the last [`INITIAL_BACKOFF`].
     lately: BTreeMap<String, Mono>,
-    /// Devices that have refused one, since when.
+    /// Devices (host and port) that have rejected credentials, with the time of the last rejection.
     have_refused: BTreeMap<(Option<String>, u16), Mono>,
-    /// MediaMTX was away at the last look: cameras that do not deliver at the next one have not hung up.
+    /// Whether the last MediaMTX sample failed. Cameras that do not deliver in the next sample are then not treated as
+    /// having just disconnected.
     is_blind: bool,
 }
 
 impl Logins {
-    /// What a camera is to be pulled with.
+    /// Returns the entry to pull the camera with. If only the credentials changed, the previous entry stays in effect
+    /// while it delivers or while the new credentials are rejected.
     pub(super) fn in_force<'a>(&'a self, listed: &'a Arc<Camera>) -> &'a Arc<Camera> {
         let is_refused = || self.refused.get(&listed.name).is_some_and(|(hash, _)| *hash == listed.hash);
         let holds = |proven: &&Arc<Camera>| {
@@ -58,12 +62,12 @@ impl Logins {
         self.proven.get(&listed.name).filter(holds).unwrap_or(listed)
     }
 
-    /// Whether `other` is to be pulled with the same login as `camera`.
+    /// Whether `other` is pulled with the same credentials as `camera`.
     fn are_alike(&self, inventory: &Inventory, camera: &Camera, other: &StreamName) -> bool {
         inventory.cameras.get(other).is_some_and(|other| self.in_force(other).logs_in_like(camera))
     }
 
-    /// `pulled` are the cameras that MediaMTX has here, and whether they deliver.
+    /// Records which entries work. `pulled` lists the cameras on this node and whether each is delivering.
     fn look<'a>(&mut self, inventory: &Inventory, pulled: impl Iterator<Item = (&'a Arc<Camera>, bool)>) {
         self.delivered.clear();
         let mut here = BTreeSet::new();
@@ -78,7 +82,7 @@ impl Logins {
         self.refused.retain(|stream, _| here.contains(stream));
     }
 
-    /// Whether this camera delivered with this login when it last did.
+    /// Whether the camera used these credentials when it last delivered.
     fn has_worked(&self, camera: &Camera) -> bool {
         self.proven.get(&camera.name).is_some_and(|proven| proven.login == camera.login)
     }
@@ -87,7 +91,7 @@ impl Logins {
         self.proven.get(&camera.name).is_some_and(|proven| proven.differs_in_login_alone(camera))
     }
 
-    /// Whatever the inventory said until now may have worked, at whichever node.
+    /// Remembers the previous credentials of changed entries as a fallback, because they may have worked on some node.
     pub(super) fn inventory_changes(&mut self, before: &Inventory, now: &Inventory) {
         for camera in before.cameras.values() {
             if now.cameras.get(&camera.name).is_some_and(|listed| camera.differs_in_login_alone(listed)) {
@@ -96,8 +100,8 @@ impl Logins {
         }
     }
 
-    /// The device refuses this login, or this camera where there is none. From when on the camera may be tried with its other one, where
-    /// it has one and does not deliver.
+    /// Records that the device rejected `login`, or rejected this camera if `login` is `None`. If the camera is not
+    /// delivering and has other credentials, returns the earliest time to try those.
     fn refuse(&mut self, now: Mono, listed: &Camera, login: Option<&String>, pause: Duration) -> Option<Mono> {
         let proven = self.proven.get(&listed.name).filter(|proven| proven.differs_in_login_alone(listed))?;
         let (is_new, is_old) = (listed.login.as_ref() == login, proven.login.as_ref() == login);
@@ -126,19 +130,20 @@ impl Cameras {
         let others: Vec<&Arc<Camera>> = inventory.cameras.values().filter(alike).collect();
         let was_forbidden = self.asking.is_forbidden(stream);
         let is_let_in = |other: &&Arc<Camera>| {
-            // It may be away with its recorder for a moment.
+            // The other camera may be down briefly while the recorder restarts.
             let worked = || was_forbidden && self.logins.has_worked(other) && !self.asking.is_refused(&other.name);
-            // With a login of before others may deliver for long after it has changed.
+            // A camera can keep delivering with old credentials long after they changed, which proves nothing about
+            // these.
             let delivers = || other.logs_in_like(&camera) && (self.logins.delivered.contains(&other.name) || worked());
             self.asking.was_let_in(now, &other.name) || delivers()
         };
         let answer = match answer {
-            // Its user may not see this camera.
+            // The credentials work for other cameras, so the user lacks permission for this one.
             Err(CameraFault::Password) if others.iter().any(is_let_in) => Err(CameraFault::Forbidden),
             answer => answer,
         };
         if self.asking.answered(now, stream, hash, answer) && !self.unreachable.contains_key(stream) {
-            // MediaMTX gets as long for it as for any other.
+            // Give MediaMTX the full timeout before the camera is reported as unreachable.
             self.silent.remove(stream);
         }
         if camera.hash != hash {
@@ -153,7 +158,7 @@ impl Cameras {
             Err(CameraFault::Password) => {
                 let (host, port) = camera.device();
                 let has_refused = self.logins.have_refused.insert((host.map(str::to_owned), port), now).is_some();
-                // In the whole fleet.
+                // Whether this is the first camera in the whole fleet to try these credentials.
                 let is_first = !has_refused && others.iter().all(|other| other.name > *stream);
                 self.asking.share_refusal(now, stream, names, is_first);
                 camera.login.iter().for_each(|login| _ = self.logins.lately.insert(login.clone(), now));
@@ -162,7 +167,7 @@ impl Cameras {
             Err(CameraFault::Forbidden) => {
                 self.try_other_logins(now, &inventory, &camera, true, AGAIN_AFTER);
             }
-            // MediaMTX is not to try a changed login that nobody has seen working.
+            // MediaMTX must not use changed credentials that are unverified.
             Err(fault) if !fault.has_tried_login() && self.logins.has_changed(&camera) => {
                 self.asking.ask_again(now, stream);
             }
@@ -170,8 +175,8 @@ impl Cameras {
         }
     }
 
-    /// Cameras that had this login, or were to have it, and have another; or this one `alone`. The refused login is not tried again for so
-    /// long.
+    /// Switches cameras that use the rejected credentials to their other (old or new) credentials, and returns those
+    /// cameras. If `alone` is set, only `refused` is switched. The rejected credentials are not retried for `pause`.
     fn try_other_logins<'a>(
         &mut self,
         now: Mono,
@@ -193,7 +198,7 @@ impl Cameras {
         silent.into_iter().map(|(listed, _)| &listed.name).collect()
     }
 
-    /// Whether this camera has delivered with this login, or another one has.
+    /// Whether these credentials have worked for this camera or for another one.
     fn has_worked(&self, inventory: &Inventory, camera: &Camera) -> bool {
         self.logins.has_worked(camera)
             || camera.login.as_ref().is_some_and(|login| self.let_in(inventory).contains(login))
@@ -206,7 +211,7 @@ impl Cameras {
         if view.state == NodeState::Offline {
             return self.asking.forget_all();
         }
-        // Nobody knows what it gets.
+        // Without a sample, it is unknown which cameras deliver.
         let Some(looked) = view.server.looked else {
             self.logins.is_blind = true;
             return;
@@ -227,14 +232,15 @@ impl Cameras {
         self.asking.look(view.now.mono, looked, seen.into_iter(), |stream| before.contains(stream), &paths.ours);
     }
 
-    /// Whether a camera would be taken back here after it was asked.
+    /// Whether this node would still pull the camera after probing it.
     fn stays(&self, view: View<'_>, stream: &StreamName) -> bool {
         self.is_placed_at(stream, &view.settings.id)
             || self.takes_in(view, stream)
             || self.takes_from_crashed(view, stream)
     }
 
-    /// Takes cameras out of the orders whose login this agent tries first. What delivers stays as it is.
+    /// Removes cameras with unverified credentials from the paths to pull, and schedules a probe for them. Cameras that
+    /// are delivering are not interrupted.
     pub(super) fn ask_first(&mut self, view: View<'_>, orders: &mut PullOrders, paths: &PullsReport) {
         let Some(inventory) = self.inventory.clone() else { return };
         let like = |camera: &Camera, other: &StreamName| self.logins.are_alike(&inventory, camera, other);
@@ -251,13 +257,13 @@ impl Cameras {
         for camera in std::mem::take(&mut orders.pull) {
             let before = self.ordered(&camera.name);
             let is_available = view.server.path(camera.name.as_str()).is_none_or(|path| path.available);
-            // MediaMTX has it since before this agent was started, and nobody else knows that login.
+            // The path predates this agent's start, so only MediaMTX knows its credentials.
             let has_old_login = before.is_none() && has_old_login(paths, &camera);
             if has_old_login && is_available {
                 orders.keep.insert(camera.name.clone());
                 continue;
             }
-            // One that serves a single connection may not be ready for MediaMTX's right after.
+            // A single-connection camera is not probed, because it may not accept MediaMTX right after the probe.
             if camera.login.is_none()
                 || self.is_known(view, &camera, paths)
                 || is_let_in(&camera)
@@ -274,7 +280,7 @@ impl Cameras {
                 Some(before) if waits && (stays || is_available) => orders.pull.push(Arc::clone(before)),
                 None if waits && has_old_login => _ = orders.keep.insert(camera.name.clone()),
                 _ if stays => asked.push(camera),
-                // Its next owner tries that.
+                // The camera's next owner probes the new credentials.
                 Some(_) => {}
                 None => orders.pull.push(camera),
             }
@@ -285,7 +291,7 @@ impl Cameras {
         }
     }
 
-    /// Whether MediaMTX, here or elsewhere, has got this camera with this login.
+    /// Whether MediaMTX on any node has already been given this camera with these credentials.
     fn is_known(&self, view: View<'_>, camera: &Camera, paths: &PullsReport) -> bool {
         if let Some(before) = self.ordered(&camera.name) {
             return before.hash == camera.hash || before.logs_in_like(camera);
@@ -299,13 +305,13 @@ impl Cameras {
             || view.fleet.others().any(has_it)
     }
 
-    /// What MediaMTX was last to have of this camera. Both are in order of names.
+    /// Returns the entry that was last sent to MediaMTX for this camera. The list is sorted by name.
     fn ordered(&self, stream: &StreamName) -> Option<&Arc<Camera>> {
         let pull = &self.orders.as_ref()?.pull;
         pull.get(pull.binary_search_by(|camera| camera.name.cmp(stream)).ok()?)
     }
 
-    /// Logins that devices have taken from this node, for whichever of their cameras.
+    /// Returns the credentials that a device has accepted from this node, for any of its cameras.
     fn let_in<'a>(&'a self, inventory: &'a Inventory) -> BTreeSet<&'a String> {
         let delivers = self.logins.delivered.iter().filter_map(|stream| self.logins.proven.get(stream));
         let answers = self.asking.let_in().filter_map(|stream| inventory.cameras.get(stream));
@@ -313,7 +319,7 @@ impl Cameras {
         delivers.chain(answers).filter_map(|camera| camera.login.as_ref()).collect()
     }
 
-    /// Logins with which cameras deliver at other nodes.
+    /// Returns the credentials with which cameras are delivering on other nodes.
     fn work_elsewhere<'a>(&self, view: View<'a>, inventory: &'a Inventory) -> BTreeSet<&'a String> {
         let members = view.fleet.others_alive().filter(|member| self.has_our_inventory(member));
         let streams = members.flat_map(|member| {
@@ -335,7 +341,7 @@ impl Cameras {
         let camera = |stream: &StreamName| Some(logins.in_force(inventory.cameras.get(stream)?));
         let log_in_alike =
             |a: &StreamName, b: &StreamName| camera(a).zip(camera(b)).is_some_and(|(a, b)| a.logs_in_like(b));
-        // The node that has the first camera behind a login tries it first.
+        // Each set of credentials is probed first by the node that has the first camera using them.
         let mut firsts: BTreeMap<&String, &StreamName> = BTreeMap::new();
         for listed in inventory.cameras.values() {
             listed.login.iter().for_each(|login| _ = firsts.entry(login).or_insert(&listed.name));
@@ -355,7 +361,8 @@ impl Cameras {
         out.extend(due.into_iter().filter_map(ask));
     }
 
-    /// What another node's device has refused is not tried here, unless it works somewhere: then that was about one of its cameras.
+    /// Postpones probes of credentials that another node reports as rejected. Credentials that work somewhere are
+    /// exempt, because the rejection then applied to a single camera.
     fn heed_refusals(
         &mut self,
         view: View<'_>,
@@ -391,7 +398,8 @@ impl Cameras {
         }
     }
 
-    /// The camera that is asked all the same, once, where the node that asked the first one behind a login has no other behind it.
+    /// Returns the camera to probe once despite a rejection on another node. This is needed only if that node has no
+    /// second camera with the same credentials.
     fn second<'a>(&self, inventory: &'a Inventory, login: &String) -> Option<&'a StreamName> {
         let mut alike = inventory.cameras.values().filter(|listed| listed.login.as_ref() == Some(login));
         let first = self.placed.get(&alike.next()?.name)?;
@@ -399,7 +407,8 @@ impl Cameras {
         others.last().copied().filter(|_| !others.iter().any(|other| self.placed.get(*other) == Some(first)))
     }
 
-    /// Cameras that deliver with an older login, and the logins that were refused here.
+    /// Returns, for gossip, the cameras that deliver with outdated credentials and the credentials that were rejected
+    /// here.
     pub(super) fn told_of_logins(&self) -> (Named, BTreeSet<String>) {
         let Some(inventory) = &self.inventory else { return Default::default() };
         let listed = |stream: &StreamName| inventory.cameras.get(stream);
@@ -422,7 +431,7 @@ fn has_old_login_there(member: &Member, stream: &StreamName) -> bool {
     member.peer.cameras.as_ref().is_some_and(|cameras| cameras.old_logins.may_hold(stream))
 }
 
-/// Whether MediaMTX has this camera with another login than it is to have, and nothing else has changed.
+/// Whether MediaMTX's path for this camera differs from the inventory only in its credentials.
 fn has_old_login(paths: &PullsReport, camera: &Camera) -> bool {
     let is_old = |(hash, rest): &(String, String)| *hash != camera.hash && *rest == camera.rest;
     paths.ours.contains(&camera.name) && paths.hashes.get(&camera.name).is_some_and(is_old)

@@ -1,5 +1,5 @@
-//! Cameras that are placed at a node that does not know of them: its inventory is another one than ours, older perhaps. They
-//! are taken in by a node that does know of them, and given back as any camera is that another node is to have.
+//! Adopts cameras that are placed on a node that does not know them, usually because its inventory is outdated. A node
+//! that has the camera in its inventory pulls it, and later returns it through a normal handover.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use super::Cameras;
 use crate::View;
 use crate::memory::since_when;
 
-/// A file that is being copied to all nodes is there by then.
+/// How long to wait before adopting a camera. This leaves time to copy a new inventory file to all nodes.
 const TAKEN_IN_AFTER: Duration = Duration::from_secs(15);
 
 impl Cameras {
-    /// Notes which cameras nobody delivers for that reason.
+    /// Records the cameras that no node delivers because their assigned node has a different inventory.
     pub(super) fn look_for_orphans(&mut self, view: View<'_>) {
         let before = std::mem::take(&mut self.orphans);
         let (Some(inventory), Some((_, takers))) = (&self.inventory, &self.placed_of) else { return };
@@ -23,7 +23,7 @@ impl Cameras {
         if others().all(|member| self.has_our_inventory(member)) {
             return;
         }
-        // Not those of a node that drains: it looks for who is to have them.
+        // Only eligible nodes count. A camera on a draining node still needs a next owner.
         let alive = others().filter(|member| member.is_alive());
         let streams = alive.flat_map(|member| member.peer.streams.iter());
         let delivered: BTreeSet<&StreamName> =
@@ -36,7 +36,8 @@ impl Cameras {
         self.orphans = since_when(&before, view.now.mono, inventory.cameras.keys().filter(is_orphan).cloned());
     }
 
-    /// Whether an orphan is this node's to take in: of all whose inventory is like ours one, and the same by everybody's word.
+    /// Whether this node adopts the orphaned camera. Rendezvous hashing picks the same adopter on all nodes that share
+    /// this inventory.
     pub(super) fn takes_in(&self, view: View<'_>, stream: &StreamName) -> bool {
         if self.orphans.get(stream).is_none_or(|since| view.now.mono.since(*since) < TAKEN_IN_AFTER) {
             return false;
@@ -53,7 +54,7 @@ impl Cameras {
     }
 }
 
-/// It pulls this camera, which does not answer. Where it cannot name all of those, it may be any.
+/// Whether `member` reports this camera as unreachable. If its list is truncated, any camera may be on it.
 fn tries_in_vain(member: &Member, stream: &StreamName) -> bool {
     member.peer.cameras.as_ref().is_some_and(|report| report.unreachable.may_hold(stream))
 }

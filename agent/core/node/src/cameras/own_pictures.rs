@@ -1,5 +1,6 @@
-//! With `alwaysAvailable` MediaMTX shows a picture of its own while a camera is away, and keeps the readers. Distribution nodes
-//! among them would go on showing it though another node has the camera by now: they are disconnected, and ask anew.
+//! Handles MediaMTX's `alwaysAvailable` option, which plays placeholder video and keeps readers connected while a
+//! camera is down. A distribution node would keep reading the placeholder even after another node has the camera. This
+//! module disconnects such nodes so that they look up the owner again.
 
 use mtxfleet_wire::StreamName;
 
@@ -8,7 +9,8 @@ use crate::View;
 use crate::outbox::Outbox;
 
 impl Cameras {
-    /// After each look at the server.
+    /// Disconnects distribution nodes that read a placeholder for a stream that another node owns. Called after each
+    /// MediaMTX sample.
     pub fn send_on(view: View<'_>, out: &mut Outbox) {
         let has_its_own =
             |stream: &str| view.server.path(stream).is_some_and(|path| !path.available && path.source.is_empty());

@@ -1,5 +1,5 @@
-//! What an ingestion node sees of its cameras while they change hands, for crate `drain`: who reads them, here and elsewhere,
-//! and who has them next.
+//! Builds the `drain` crate's view of an ingestion node's cameras during a handover. The view lists each camera's
+//! readers, on this node and on others, and its next owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +10,13 @@ use super::Cameras;
 use crate::View;
 
 impl Cameras {
-    /// `more` are streams that it may have no longer, and whose readers matter.
+    /// Describes this node's cameras for the drain state machine. `more` adds streams that may have left this node but
+    /// whose readers still matter.
     pub fn side<'a>(&self, view: View<'_>, more: impl IntoIterator<Item = &'a StreamName>) -> IngestionSide {
         let mut cameras = view.server.cameras();
         for camera in &mut cameras {
             for pull in &mut camera.pulls {
-                // Of a node that says nothing of the stream it is not known who reads there.
+                // If the pulling node does not report the stream, its readers are unknown.
                 let member = view.fleet.get(&pull.node);
                 let is_told = member.is_some_and(|member| member.peer.streams.iter().any(|s| s.name == camera.stream));
                 pull.moves |= !is_told;
@@ -33,7 +34,8 @@ impl Cameras {
         }
     }
 
-    /// Of several, the one that is to have it, or else the first in the order of their ids.
+    /// Finds another node that delivers each stream. If several do, prefers the assigned node and then the lowest node
+    /// ID.
     fn next_owners(&self, view: View<'_>, streams: &BTreeSet<StreamName>) -> BTreeMap<StreamName, Owner> {
         let mut owners = BTreeMap::new();
         for member in view.fleet.others_serving(Role::Ingestion) {
@@ -52,18 +54,18 @@ impl Cameras {
     }
 }
 
-/// Legs at the nodes that pull a camera from here. A node that reads it from elsewhere is no concern of this one, nor is
-/// one that relays: who reads there notices nothing.
+/// Returns the legs on nodes that pull these cameras from this node. Nodes that relay are excluded, because their
+/// readers do not notice a change of owner.
 fn legs_through(view: View<'_>, cameras: &[ObservedCamera]) -> Vec<ObservedLeg> {
     pulled(view, cameras).into_iter().flat_map(|(node, report)| legs_of(node, report)).collect()
 }
 
-/// Who else reads there: nobody can lead them over.
+/// Counts the readers without a leg ID on nodes that pull these cameras from this node. They cannot be migrated.
 pub(crate) fn readers_through(view: View<'_>, cameras: &[ObservedCamera]) -> u32 {
     pulled(view, cameras).into_iter().map(|(_, report)| report.readers).sum()
 }
 
-/// What the nodes that pull these cameras from here say of them.
+/// Returns the stream reports of the nodes that pull these cameras from this node.
 fn pulled<'a>(view: View<'a>, cameras: &'a [ObservedCamera]) -> Vec<(&'a NodeId, &'a StreamReport)> {
     let pulls = |camera: &'a ObservedCamera| {
         let stays = camera.pulls.iter().filter(|pull| !pull.moves);

@@ -1,5 +1,6 @@
-//! Who may still need this ingestion node's recordings: whoever fetches from them, and workers that read its cameras a
-//! while ago and read nowhere now. Those start again, it may be from a checkpoint, and go on with what was recorded.
+//! Tracks which clients may still need this ingestion node's recordings. These are clients that are downloading them,
+//! and workers that recently read its cameras and are now disconnected. Such a worker may restart from a checkpoint and
+//! catch up from the recordings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,19 +11,19 @@ use mtxfleet_wire::{Mono, Role, StreamName, WorkerId};
 use super::Cameras;
 use crate::View;
 
-/// As far back as a recording reaches as rendered (`delete_after` of crate `mediamtx-config`).
+/// How long recordings are kept (`delete_after` in the `mediamtx-config` crate).
 const REACH: Duration = Duration::from_secs(300);
 
-/// Workers and streams remembered; more are not waited for.
+/// The maximum number of worker and stream pairs to track. A drain does not wait for any beyond this.
 const MOST: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub struct RecordingUse {
-    /// Answers under way, as they were counted the last time and the time before: who fetches piece by piece has none for a
-    /// moment.
+    /// The last two counts of recording downloads in progress. Two are kept because a client that downloads in segments
+    /// is idle between them.
     fetching: [u32; 2],
     last_read: BTreeMap<(WorkerId, StreamName), Mono>,
-    /// When that was last looked at.
+    /// When `last_read` was last updated.
     looked: Mono,
 }
 
@@ -41,7 +42,8 @@ impl RecordingUse {
         self.looked = now;
     }
 
-    /// Workers that fetch, or are away. One that is opening a leg anew counts as well, until that is seen.
+    /// Counts the downloads in progress plus the disconnected workers. A worker that is reconnecting counts until its
+    /// new leg is seen.
     pub(super) fn wanted_by(&self) -> u32 {
         let away = self.last_read.iter().filter(|(_, seen)| **seen < self.looked);
         let away: BTreeSet<&WorkerId> = away.map(|((worker, _), _)| worker).collect();
@@ -51,7 +53,8 @@ impl RecordingUse {
 }
 
 impl Cameras {
-    /// Notes who reads the cameras that this node has, or had. `of_drain`: those that its drain is about.
+    /// Records the workers that read cameras which this node owns or used to own. `of_drain` lists the cameras in the
+    /// current drain.
     pub fn note_readers<'a>(&mut self, view: View<'_>, of_drain: impl Iterator<Item = &'a StreamName>) {
         if view.role() != Role::Ingestion {
             return;
@@ -88,7 +91,7 @@ mod tests {
         assert_eq!(used.wanted_by(), 1);
         used.fetched(2);
         used.fetched(0);
-        assert_eq!(used.wanted_by(), 3, "they may be between two pieces");
+        assert_eq!(used.wanted_by(), 3, "a download may be between two segments");
         used.fetched(2);
         used.see(at(301), [worker("b")].into_iter());
         assert_eq!(used.wanted_by(), 2);

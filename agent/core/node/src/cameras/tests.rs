@@ -1,4 +1,4 @@
-//! Which cameras a node pulls, on virtual time.
+//! Tests which cameras a node pulls, using a simulated MediaMTX and virtual time.
 
 mod changing_owner;
 mod logins;
@@ -31,29 +31,29 @@ fn name(text: &str) -> StreamName {
     StreamName::new(text).expect("valid")
 }
 
-/// A node of three that pull cameras, its MediaMTX and its peers.
+/// The node under test, with its simulated MediaMTX and two ingestion peers.
 struct Site {
     world: World,
-    /// Paths that MediaMTX has, all delivering but those in `silent`.
+    /// MediaMTX's paths. All of them deliver, except those in `silent`.
     paths: BTreeSet<StreamName>,
     silent: BTreeSet<StreamName>,
-    /// Connected, and not a byte comes.
+    /// Cameras that are connected but send no data.
     mute: BTreeSet<StreamName>,
-    /// What the inventory said of each path.
+    /// The hashes of the inventory entry that each path was added from.
     hashes: BTreeMap<StreamName, (String, String)>,
-    /// What those say when they are asked.
+    /// The result of probing a camera in `silent`.
     fault: CameraFault,
-    /// Their devices take no other password, and say this to others.
+    /// The only password that the devices accept, if any. Other passwords get `refusal`.
     password: Option<&'static str>,
     refusal: CameraFault,
-    /// Channels that refuse the right login: its user may not see them.
+    /// Channels that reject the correct credentials because the user lacks permission.
     forbidden: BTreeSet<StreamName>,
-    /// Paths whose login is refused, and how often one was.
+    /// Paths that MediaMTX has with rejected credentials.
     locked_out: BTreeSet<StreamName>,
     wrong_logins: usize,
     peers: BTreeMap<&'static str, Peer>,
     inventory: Arc<Inventory>,
-    /// Distribution nodes that pull a stream from here.
+    /// The distribution nodes that pull from this node, with the stream that each pulls.
     pulls: BTreeSet<(&'static str, StreamName)>,
     effects: Vec<Effect>,
     bytes: u64,
@@ -98,7 +98,7 @@ impl Site {
         }
     }
 
-    /// In service, with its share of the cameras.
+    /// Creates a node that is in service and pulls its share of the cameras.
     fn at_work(more: &str) -> Self {
         let mut site = Self::new(more);
         site.tell_inventory();
@@ -128,7 +128,7 @@ impl Site {
                 self.compare();
             }
             if let Effect::AskCamera { camera, .. } = &effect {
-                assert!(!self.paths.contains(&camera.name), "MediaMTX is connected to it");
+                assert!(!self.paths.contains(&camera.name), "MediaMTX is still connected to the probed camera");
                 let answer = match self.takes(camera) {
                     false => Err(self.refusal),
                     true if self.silent.contains(&camera.name) => Err(self.fault),
@@ -156,14 +156,14 @@ impl Site {
         self.apply(Event::PathsCompared(self.report()));
     }
 
-    /// Seconds, in each of which everything is looked at.
+    /// Advances time, delivering a MediaMTX sample, a gossip update and a tick every second.
     fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.world.after(1000);
             self.bytes += 1000;
             let sample = self.sample();
             self.apply(Event::Server(Ok(sample)));
-            // Those that live report anew.
+            // Live peers send a new load report.
             for peer in self.peers.values_mut().filter(|peer| peer.alive) {
                 peer.load.iter_mut().for_each(|load| load.sampled.0 += 1000);
             }
@@ -207,13 +207,13 @@ impl Site {
         placed.into_iter().filter(|(_, target)| *target == id(node)).map(|(stream, _)| stream).collect()
     }
 
-    /// From now on that peer says that it delivers these.
+    /// Makes the peer report that it delivers these streams.
     fn delivers(&mut self, node: &str, streams: &BTreeSet<StreamName>) {
         let reports: Vec<StreamReport> = streams.iter().map(|name| stream(name.as_str(), true, &[])).collect();
         self.peers.get_mut(node).expect("a peer").streams = reports.into();
     }
 
-    /// Streams that this node claims.
+    /// Returns the streams that this node claims.
     fn owned(&self) -> BTreeSet<StreamName> {
         let mine = self.world.node.streams_by_node().into_iter().filter(|(node, _)| *node == id("me"));
         let names = |streams: Arc<[StreamReport]>| {
@@ -234,7 +234,7 @@ fn a_node_pulls_its_share_once_it_has_settled_and_not_before_it_knows_what_is_th
     let mut site = Site::new("");
     site.tell_inventory();
     site.pass(8);
-    assert!(site.paths.is_empty(), "MediaMTX was not compared yet");
+    assert!(site.paths.is_empty(), "MediaMTX's paths have not been compared yet");
     site.compare();
     assert_eq!(site.paths, site.mine());
     assert!(!site.paths.is_empty() && site.paths.len() < NAMES.len());
@@ -242,7 +242,7 @@ fn a_node_pulls_its_share_once_it_has_settled_and_not_before_it_knows_what_is_th
     young.tell_inventory();
     young.compare();
     young.pass(3);
-    assert!(young.paths.is_empty(), "who starts does not know yet who else is there");
+    assert!(young.paths.is_empty(), "a new node does not know its peers yet");
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn cameras_of_a_node_that_dies_are_taken_over_and_named_and_those_of_a_suspect_a
     let before = site.paths.clone();
     site.peers.get_mut("a").expect("there").alive = false;
     site.pass(3);
-    assert_eq!(site.paths, before, "it may be back in a moment");
+    assert_eq!(site.paths, before, "a suspect node may return shortly");
     site.peers.get_mut("b").expect("there").load.as_mut().expect("set").suspects = vec![id("a")];
     site.events();
     site.pass(5);
@@ -264,7 +264,7 @@ fn cameras_of_a_node_that_dies_are_taken_over_and_named_and_those_of_a_suspect_a
     assert!(site.events().contains(&EventKind::CamerasTaken { streams: more, from: Some(id("a")) }));
 }
 
-/// What becomes of this node's paths when a peer is silent, and its RTSP port answers, or not.
+/// Makes a peer suspect and sets whether its RTSP port responds. Returns the site and this node's earlier paths.
 fn with_a_suspect(more: &str, server_answers: bool) -> (Site, BTreeSet<StreamName>) {
     let mut site = Site::at_work(more);
     site.delivers("a", &site.share("a", [id("a"), id("b"), id("me")].into()));
@@ -289,12 +289,12 @@ fn cameras_of_a_suspect_are_taken_over_once_its_rtsp_port_is_silent_too() {
     site.peers.get_mut("a").expect("there").alive = true;
     site.delivers("a", &streams);
     site.pass(12);
-    assert_eq!(site.paths, before, "it is back after all");
+    assert_eq!(site.paths, before, "the peer has returned");
 
     let (site, before) = with_a_suspect("", true);
-    assert_eq!(site.paths, before, "its agent alone is away");
+    assert_eq!(site.paths, before, "only the peer's agent is down");
     let (site, before) = with_a_suspect("single_connection = true", false);
-    assert_eq!(site.paths, before, "the camera may still be connected to it");
+    assert_eq!(site.paths, before, "the camera may still be connected to the peer");
 }
 
 #[test]
@@ -304,7 +304,7 @@ fn cameras_of_a_node_that_is_ill_for_long_are_taken_over() {
     let health = HealthReport { ills: vec![Ill::Rtsp], ..HealthReport::default() };
     site.peers.get_mut("a").expect("there").load.as_mut().expect("set").health = Some(health);
     site.pass(14);
-    assert_eq!(site.paths, before, "its MediaMTX may be started again");
+    assert_eq!(site.paths, before, "the peer's MediaMTX may be restarting");
     site.pass(3);
     assert_eq!(site.paths, site.share("me", [id("b"), id("me")].into()));
 }
@@ -315,7 +315,7 @@ fn a_camera_whose_node_does_not_know_of_it_is_taken_in_by_one_that_does_and_give
     let all: BTreeSet<NodeId> = [id("a"), id("b"), id("me")].into();
     let mine = site.paths.clone();
     site.delivers("b", &site.share("b", all.clone()));
-    // It was launched with the inventory of yesterday, which lacks one camera.
+    // Node a was launched with an outdated inventory that lacks one camera.
     let of_a = site.share("a", all);
     let score = |stream: &StreamName, node: &str| rendezvous_score(stream.as_str(), node, 1.0);
     let falls_to_me = |stream: &&StreamName| score(stream, "me") > score(stream, "b");
@@ -327,13 +327,13 @@ fn a_camera_whose_node_does_not_know_of_it_is_taken_in_by_one_that_does_and_give
             Some(CamerasReport { inventory: Some(hash), ..CamerasReport::default() });
     };
     report(&mut site, "of yesterday".to_owned());
-    // A node that drains has it still, and looks for who is to have it.
+    // A draining node still has the camera and needs a next owner for it.
     let mut drains = Peer { facts: peer("late", Role::Ingestion).facts, node: id("late"), ..site.peers["b"].clone() };
     drains.load.as_mut().expect("set").state = NodeState::Draining;
     site.peers.insert("late", drains);
     site.delivers("late", &[lacking.clone()].into());
     site.pass(14);
-    assert_eq!(site.paths, mine, "the new one may be on its way");
+    assert_eq!(site.paths, mine, "the new inventory may still be on its way");
     site.pass(5);
     let taken_in: BTreeSet<StreamName> = site.paths.difference(&mine).cloned().collect();
     assert_eq!(taken_in, [lacking].into());
@@ -341,7 +341,7 @@ fn a_camera_whose_node_does_not_know_of_it_is_taken_in_by_one_that_does_and_give
     let newest = site.inventory.hash.clone();
     report(&mut site, newest);
     site.pass(5);
-    assert!(site.paths.is_superset(&taken_in), "nobody else delivers it yet");
+    assert!(site.paths.is_superset(&taken_in), "no other node delivers the camera yet");
     site.delivers("a", &of_a);
     site.pass(8);
     assert_eq!(site.paths, mine);
@@ -353,13 +353,13 @@ fn cameras_of_a_node_whose_agent_starts_again_stay_there() {
     let before = site.paths.clone();
     let had = site.peers.get_mut("a").expect("there").cameras.replace(CamerasReport::default());
     site.pass(4);
-    assert_eq!(site.paths, before, "it reads its inventory");
+    assert_eq!(site.paths, before, "the peer is still loading its inventory");
     site.peers.get_mut("a").expect("there").cameras = had;
     site.pass(20);
     assert_eq!(site.paths, before);
     site.peers.get_mut("a").expect("there").cameras = None;
     site.pass(17);
-    assert_eq!(site.paths, site.share("me", [id("b"), id("me")].into()), "it has none");
+    assert_eq!(site.paths, site.share("the peer has no inventory", [id("b"), id("me")].into()), "it has none");
 }
 
 #[test]
@@ -401,7 +401,7 @@ fn without_a_good_inventory_everything_stays_as_it_is_and_an_alarm_says_so() {
     restarted.compare();
     restarted.apply(Event::Inventory(InventoryNews::Unavailable("gone".into())));
     restarted.pass(60);
-    assert_eq!(restarted.paths, before, "paths of an earlier run are nobody else's yet");
+    assert_eq!(restarted.paths, before, "paths from an earlier run are kept");
 }
 
 #[test]
@@ -420,17 +420,17 @@ fn a_camera_whose_entry_is_wrong_stays_as_it_is_and_holds_up_no_other() {
     site.events();
     site.tell_inventory();
     site.pass(5);
-    assert_eq!(site.paths, before, "placed as ever");
+    assert_eq!(site.paths, before, "the placement is unchanged");
     let orders = site.world.node.cameras.orders.as_ref().expect("some");
     assert_eq!((orders.keep.iter().collect::<Vec<_>>(), orders.pull.len()), (vec![&broken], before.len() - 1));
     let report = site.world.node.cameras.report();
     assert_eq!((report.wrong.first.as_slice(), report.listed), ([broken.clone()].as_slice(), 11));
-    assert!(report.problem.is_some_and(|problem| problem.contains("camera.url")), "named with its line");
+    assert!(report.problem.is_some_and(|problem| problem.contains("camera.url")), "the error names the invalid key");
     let taken =
         |event: &EventKind| matches!(event, EventKind::InventoryTaken { cameras: 11, wrong, .. } if wrong.count == 1);
     assert!(site.events().iter().any(taken));
 
-    // Its name cannot be read any more: nobody knows whose entry it is, so nothing is let go of for want of one.
+    // An entry without a readable name could belong to any camera, so no camera is released.
     let nameless = text.replacen(&format!("name = \"{broken}\""), "nmae = \"x\"", 1);
     site.inventory = Arc::new(Inventory::parse(&nameless, "cameras.toml", &KEY).expect("a list of cameras"));
     site.tell_inventory();
@@ -474,7 +474,7 @@ fn unreachable_cameras_are_named_and_hold_up_no_other() {
     let why = [(away.clone(), CameraFault::Refused)].into();
     assert_eq!(site.events(), [EventKind::CamerasUnreachable { streams: vec![away.clone()], why }]);
     let cameras = site.world.node.load(site.world.now).cameras;
-    assert_eq!(cameras, Some(before.len() as u32), "it keeps its place: nothing shrinks for a site without power");
+    assert_eq!(cameras, Some(before.len() as u32), "an unreachable camera still counts as load, so a power cut does not cause scale-in");
     site.silent.clear();
     site.pass(7);
     assert_eq!(site.events(), [EventKind::CamerasReachable { streams: vec![away] }]);
@@ -488,7 +488,7 @@ fn a_camera_that_describes_its_pictures_and_sends_none_is_named() {
     site.mute.insert(hung.clone());
     site.events();
     site.pass(28);
-    assert_eq!(site.events(), [], "some send three pictures a minute");
+    assert_eq!(site.events(), [], "some cameras send only three frames per minute");
     site.pass(4);
     let why = [(hung.clone(), CameraFault::SendsNothing)].into();
     assert_eq!(site.events(), [EventKind::CamerasUnreachable { streams: vec![hung], why }]);
@@ -504,7 +504,7 @@ fn a_camera_that_hangs_up_is_asked_at_once_until_it_answers_and_connected_to_ane
     let sample = site.sample();
     site.effects.clear();
     site.apply(Event::Server(Ok(sample)));
-    assert!(!site.paths.contains(&camera), "it does not answer yet");
+    assert!(!site.paths.contains(&camera), "the camera is not responding yet");
     let asked = site.world.now.mono;
     site.world.after(250);
     assert!(site.world.node.wake().is_some_and(|wake| (asked..=site.world.now.mono).contains(&wake)));
@@ -540,7 +540,7 @@ fn a_distribution_node_is_not_left_with_the_picture_that_mediamtx_shows_in_a_cam
         site.apply(Event::Server(Ok(sample)));
         site.effects.iter().filter(|effect| matches!(effect, Effect::Disconnect { .. })).count()
     };
-    assert_eq!(look(&mut site), 0, "nobody else has the camera");
+    assert_eq!(look(&mut site), 0, "no other node has the camera");
     site.delivers("a", &[camera.clone()].into());
     site.apply(Event::Peers(site.peers.values().cloned().collect()));
     assert_eq!(look(&mut site), 1);

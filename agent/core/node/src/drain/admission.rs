@@ -1,4 +1,5 @@
-//! A drain that is asked for: this node's own rules, then the registry's, so that two cannot both leave too few nodes.
+//! Admits or refuses a drain request. The node checks its own rules first and then asks the registry, which prevents
+//! two concurrent drains from leaving too few nodes in service.
 
 use std::time::Duration;
 
@@ -11,13 +12,13 @@ use crate::effect::Effect;
 use crate::event::{Admission, Ticket};
 use crate::outbox::Outbox;
 
-/// The registry has this long to admit a drain.
+/// How long to wait for the registry to admit a drain.
 const ADMISSION_WITHIN: Duration = Duration::from_secs(4);
 
-/// An order that has no answer yet.
+/// A drain request that has not been answered yet.
 #[derive(Debug)]
 pub(super) struct Request {
-    /// `None`: nobody waits for an answer.
+    /// Identifies the caller that waits for the answer. `None` for automatic requests.
     pub(super) ticket: Option<Ticket>,
     pub(super) order: Order,
     asked: Mono,
@@ -27,13 +28,14 @@ impl OwnDrain {
     pub(super) fn order_of(order: DrainOrder, by_hand: bool, plan: Option<PlanId>, view: View<'_>) -> Order {
         let node = view.settings.id.clone();
         let id = DrainId::new(format!("{node}.{}", view.now.wall.0));
-        let drain = id.expect("a node id, a number and a dot are a valid drain id");
+        let drain = id.expect("a node ID and a number joined by a dot form a valid drain ID");
         let DrainOrder { force: forced, keep, reason, ordered_by, .. } = order;
         let ordered_by = by_hand.then_some(ordered_by);
         Order { drain, node, reason, forced, keep, by_hand, ordered_by, plan }
     }
 
-    /// `ticket`: who waits for the answer. `plan`: the one that wants it.
+    /// Requests a drain of this node. `ticket` identifies the caller that waits for the answer, and `plan` the plan
+    /// that requested the drain, if any.
     pub(super) fn leave(
         &mut self,
         ticket: Option<Ticket>,
@@ -87,7 +89,7 @@ impl OwnDrain {
         (view.settings.has_registry && !view.reaches_registry).then_some(DrainRefusal::NoRegistry)
     }
 
-    /// Tells who asked; what nobody waits for is asked for again, or declined.
+    /// Sends the refusal to the caller. An automatic request has no caller, and is retried or declined instead.
     pub(super) fn refuse(&mut self, request: Request, refusal: DrainRefusal, now: Mono, out: &mut Outbox) {
         if self.drain.is_none() && self.pending.is_none() {
             self.gone = None;
@@ -109,8 +111,8 @@ impl OwnDrain {
 
     pub(super) fn admission_answered(&mut self, drain: &DrainId, answer: Admission, view: View<'_>, out: &mut Outbox) {
         let Some(pending) = self.pending.take_if(|pending| pending.order.drain == *drain) else {
-            // Too late: nobody waits for it any more, and the place that it gave must not stay taken. (An order that was
-            // forced waits for no answer; a drain that has begun since keeps the place, whichever order it is from.)
+            // No request waits for this answer, so release the drain slot that it granted. Keep the slot if a drain is
+            // running or pending: a forced drain starts without waiting for its admission.
             if answer == Admission::Admitted && self.drain.is_none() && self.pending.is_none() {
                 out.push(Effect::ReleaseAdmission { node: view.settings.id.clone() });
             }
@@ -124,7 +126,7 @@ impl OwnDrain {
         self.refuse(pending, refusal, view.now.mono, out);
     }
 
-    /// An order that the registry does not answer is refused.
+    /// Refuses the pending request if the registry has not answered in time.
     pub(crate) fn give_up_waiting(&mut self, now: Mono, out: &mut Outbox) {
         if let Some(pending) = self.pending.take_if(|pending| now.since(pending.asked) > ADMISSION_WITHIN) {
             self.refuse(pending, DrainRefusal::NoRegistry, now, out);

@@ -1,11 +1,11 @@
-//! What plans want of this node, and how it stands to them.
+//! Applies the orchestrator's plans to this node.
 //!
-//! A plan is the whole wish, so it is compared with what is: named and in service, the node is to drain; in a drain that a plan
-//! began and named no more, it is to go back into service. A plan that was missed, comes twice or is overwritten does no harm,
-//! and one that is older than what was obeyed already changes nothing.
+//! A plan describes the complete desired state. If the plan names this node and the node is in service, it drains. If
+//! an earlier plan started a drain and the current plan no longer names the node, it returns to service. Missed,
+//! repeated and outdated plans are therefore harmless.
 //!
-//! What this node does not carry out it says, with the reason (`LoadReport::declines`), so that the orchestrator drops
-//! it and chooses another.
+//! A node that does not follow a plan reports why (`LoadReport::declines`), so that the orchestrator can choose another
+//! node.
 
 use std::time::Duration;
 
@@ -15,28 +15,30 @@ use mtxfleet_wire::{DrainRefusal, Mono, NodeId, PlanId};
 
 use super::Wish;
 
-/// A drain that was refused for a reason that passes (Redis away, another drain first) is asked for again after this.
+/// The delay before retrying a drain that was refused for a temporary reason, such as Redis being down or another drain
+/// running.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
-/// Refused so long, it is declined: the orchestrator then chooses another node.
+/// After being refused for this long, the node declines the plan, and the orchestrator chooses another node.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(20);
 
-/// What is declined stays so for this long; by then the plan has dropped this node.
+/// How long the node declines plans. By then the orchestrator has removed it from the plan.
 const DECLINED_FOR: Duration = Duration::from_secs(5 * 60);
 
-/// A drain that had to give itself up was tried for minutes, and some cameras were away for one: it is left alone for longer.
+/// How long the node declines plans after an aborted drain. This is longer because the attempt took minutes and
+/// interrupted some cameras for a minute.
 const GIVEN_UP_FOR: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, Default)]
 pub struct ByPlan {
-    /// Since when, and when last, the drain that is wanted now was refused.
+    /// The times of the first and the latest refusal of the drain that the plan requests.
     refused: Option<(Mono, Mono)>,
     declined: Option<Declined>,
-    /// The newest plan of this node's role.
+    /// The newest plan for this node's role.
     newest: Option<PlanId>,
-    /// Plans up to this one have had their word on this node.
+    /// Plans up to and including this one can no longer drain this node.
     done_with: Option<PlanId>,
-    /// The last order to replace machines.
+    /// The version of the last command to replace the role's instances.
     renewal: u64,
 }
 
@@ -47,7 +49,8 @@ struct Declined {
 }
 
 impl ByPlan {
-    /// `drain`: the one under way. `is_idle`: in service, with no order that waits.
+    /// Returns what the plan requires of this node, if anything. `drain` is the current drain. `is_idle` means that the
+    /// node is in service and has no pending request.
     pub fn wish(&self, now: Mono, plan: &Plan, me: &NodeId, drain: Option<&Drain>, is_idle: bool) -> Option<Wish> {
         match (plan.drains.get(me), drain) {
             (Some(why), None) => {
@@ -65,10 +68,10 @@ impl ByPlan {
         }
     }
 
-    /// The registry, or this node's own rules, refused what was wanted.
+    /// Records that the registry or this node's own rules refused the plan's drain.
     pub fn refused(&mut self, now: Mono, refusal: &DrainRefusal) {
         if let DrainRefusal::PlanSuperseded { .. } = refusal {
-            // The plan of that term comes by gossip, and says what it wants of this node.
+            // The newer term's plan will arrive by gossip and decide whether this node drains.
             self.refused = Some((now, now));
             return;
         }
@@ -80,30 +83,31 @@ impl ByPlan {
         }
     }
 
-    /// No plan drains this node for a while, and the orchestrator hears why.
+    /// Declines drains by plan for a while, and reports `why` to the orchestrator.
     pub fn decline(&mut self, now: Mono, why: &str) {
         self.decline_for(now, why, DECLINED_FOR);
     }
 
-    /// The drain gave itself up.
+    /// Declines drains by plan for a longer time because a drain was aborted.
     pub fn give_up(&mut self, now: Mono, why: &str) {
         self.decline_for(now, why, GIVEN_UP_FOR);
     }
 
     fn decline_for(&mut self, now: Mono, why: &str, lasts: Duration) {
-        tracing::info!("no plan drains this node for {} min: {why}", lasts.as_secs() / 60);
+        tracing::info!("declining autoscaling drains for {} min: {why}", lasts.as_secs() / 60);
         self.declined = Some(Declined { why: why.to_owned(), until: now + lasts });
         self.refused = None;
         self.done_with();
     }
 
-    /// The plan that holds has had its word on this node; only a newer one can name it again.
+    /// Marks the current plan as handled, so that only a newer plan can drain this node.
     pub fn done_with(&mut self) {
         self.done_with = self.done_with.max(self.newest);
     }
 
-    /// `plan`: the one that this node, `me`, obeys now; `newest` may be another. `renewal`: the last order to replace machines,
-    /// which asks anew.
+    /// Expires old refusals and declines. `plan` is the plan that this node (`me`) follows, which may be older than
+    /// `newest`. `renewal` is the version of the last command to replace instances. A new such command ends a decline
+    /// early.
     pub fn pass_time(&mut self, now: Mono, plan: Option<&Plan>, newest: Option<PlanId>, me: &NodeId, renewal: u64) {
         self.newest = newest;
         let is_ordered = std::mem::replace(&mut self.renewal, renewal) < renewal;
@@ -113,7 +117,7 @@ impl ByPlan {
         }
     }
 
-    /// Why no plan drains this node now.
+    /// Returns why this node currently declines drains by plan, if it does.
     pub fn declines(&self) -> Option<&str> {
         self.declined.as_ref().map(|declined| declined.why.as_str())
     }

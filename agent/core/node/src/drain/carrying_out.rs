@@ -1,4 +1,5 @@
-//! The drain under way: what crate `drain` answers to what is seen, done and told.
+//! Runs this node's drain. It feeds observations to the `drain` crate's state machine and turns the resulting actions
+//! into effects and events.
 
 use mtxfleet_drain::{Action, Drain, Observation, Order};
 use mtxfleet_wire::{DrainNotice, DrainOrder, DrainRecord, EventKind, MoveOrder, NodeState, Role};
@@ -22,23 +23,25 @@ impl OwnDrain {
         }
     }
 
-    /// One step of the machine with what is seen now. `ends_drained`: its instance ends by itself once it is drained.
+    /// Advances the drain with the current observation. `terminates_when_drained` means that the node terminates its
+    /// own instance afterwards.
     pub(crate) fn step(&mut self, seen: &Observation, view: View<'_>, ends_drained: bool, out: &mut Outbox) {
         let Some(drain) = &mut self.drain else { return };
         let actions = drain.observe(seen);
-        // After the look, by which it knows of which role it is.
+        // Apply the deadline after `observe`, which tells the drain whether this is an ingestion node.
         if let Some(gone) = self.gone.take() {
             drain.hurry(view.now.mono, gone.since(view.now.mono));
         }
         self.carry_out(actions, view, out);
         let has_just_ended = self.state == NodeState::Offline && !self.keeps_machine();
-        // An instance that ends itself has something to do yet, and its end is the agent's.
+        // An agent that terminates its own instance must keep running to do that.
         if has_just_ended && view.settings.exit_when_drained && !ends_drained {
             out.push(Effect::Exit);
         }
     }
 
-    /// Nobody is to read or publish at a drained node while another serves.
+    /// Disconnects clients that connect to a drained node, provided that another node is in service. Requests another
+    /// drain if workers have connected.
     pub(crate) fn turn_away(&mut self, view: View<'_>, out: &mut Outbox) -> Option<Wish> {
         if self.state != NodeState::Offline || view.fleet.others_serving(view.role()).next().is_none() {
             return None;
@@ -46,12 +49,12 @@ impl OwnDrain {
         let (now, readers) = (view.now.mono, &view.server.readers);
         let cut = self.strays.turn_away(now, readers, view.settings.drain.pace());
         out.extend(cut.into_iter().filter_map(|session| readers.disconnect(session)));
-        // At an ingestion node they go with their camera.
+        // On an ingestion node, workers leave when their camera is disconnected.
         let has_workers = view.role() == Role::Distribution && self.strays.has_workers(now, readers);
         has_workers.then_some(Wish::DrainAgain)
     }
 
-    /// Workers take no more orders of the drain that is over. This one leaves all else as that did.
+    /// Starts a new drain with the options of the previous one. Workers ignore commands from a drain that has ended.
     pub(super) fn drain_again(&mut self, view: View<'_>, out: &mut Outbox) {
         let Some(last) = &self.last_record else { return };
         let order = DrainOrder { force: true, keep: last.keep, reason: last.reason.clone(), ..DrainOrder::default() };

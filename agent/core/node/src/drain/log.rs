@@ -1,10 +1,10 @@
-//! What the agent's log says of its own node's way out of service and back: one line for each order, phase and refusal, with the
-//! drain's id and the reason.
+//! Log messages about this node's drain. There is one line for each phase, refusal and result, with the drain's ID and
+//! reason.
 
 use mtxfleet_drain::{Drain, Order};
 use mtxfleet_wire::{DrainOutcome, DrainRecord, DrainRefusal, LegEnd, Phase};
 
-/// The first is the drain's beginning. Also when it goes on after a restart of the agent.
+/// Logs the start of a phase. This is also called when a drain resumes after an agent restart.
 pub(super) fn enters(drain: &Drain, phase: Phase) {
     let Order { drain: id, reason, forced, .. } = drain.order();
     let forced = if *forced { ", forced" } else { "" };
@@ -12,7 +12,7 @@ pub(super) fn enters(drain: &Drain, phase: Phase) {
     tracing::info!(drain = %id, by = by(drain.order()), reason, "phase {number} of {all}, {phase}{forced}{before}");
 }
 
-/// How the phase before went, where it had to be ended.
+/// Describes the previous phase if it timed out. Otherwise returns an empty string.
 fn before(drain: &Drain) -> String {
     let timed_out = drain.phases().last().filter(|before| before.timed_out);
     let waited = |waiting_for: &[String]| match waiting_for {
@@ -21,19 +21,19 @@ fn before(drain: &Drain) -> String {
         [first, more @ ..] => format!(", waiting for: {first}, and {} more", more.len()),
     };
     timed_out.map_or_else(String::new, |before| {
-        format!("; the one before ended at its deadline, after {:.0} s{}", before.seconds, waited(&before.waiting_for))
+        format!("; the previous phase timed out after {:.0} s{}", before.seconds, waited(&before.waiting_for))
     })
 }
 
 pub(super) fn refused(order: &Order, refusal: &DrainRefusal) {
     let Order { drain, reason, .. } = order;
-    tracing::warn!(%drain, by = by(order), reason, "the drain is refused: {refusal}");
+    tracing::warn!(%drain, by = by(order), reason, "drain refused: {refusal}");
 }
 
 pub(super) fn ended(record: &DrainRecord, why: &str) {
     let DrainRecord { drain, reason, .. } = record;
     if record.outcome == DrainOutcome::Cancelled {
-        return tracing::info!(%drain, reason, "the drain is cancelled: {why}");
+        return tracing::info!(%drain, reason, "drain cancelled: {why}");
     }
     let legs = |end: fn(&LegEnd) -> bool| record.legs.iter().filter(|leg| end(&leg.how)).count();
     tracing::info!(

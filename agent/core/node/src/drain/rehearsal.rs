@@ -1,4 +1,4 @@
-//! What a drain would do now, for who asks before ordering it.
+//! Answers dry-run requests, which preview a drain without starting it.
 
 use mtxfleet_drain::{Action, Drain, Observation};
 use mtxfleet_wire::{DrainOrder, DrainOutlook, DrainRefusal, DrainView, Role};
@@ -8,8 +8,8 @@ use crate::View;
 use crate::cameras::readers::readers_through;
 
 impl OwnDrain {
-    /// Answers what a drain would do now: its first step, on what is seen, of a machine that is thrown away. The registry is not
-    /// asked, since whoever it admits has a place there.
+    /// Previews a drain by running the first step of a temporary state machine on the current observation. The registry
+    /// is not asked, because admission would occupy a drain slot.
     pub(crate) fn rehearse(
         &self,
         order: &DrainOrder,

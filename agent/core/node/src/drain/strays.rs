@@ -1,6 +1,6 @@
-//! Who comes to a drained node: a load balancer that has just been started, or hears no agent, sends readers and cameras there.
-//! They are cut, paced, so that they come back through their URL and are sent elsewhere. Workers have frames to lose: another drain
-//! leads them over.
+//! Disconnects clients that reach a drained node. A load balancer that has just started, or cannot reach the agent, may
+//! still send readers and cameras here. They are disconnected at a limited rate, so that they reconnect and reach
+//! another node. Workers would lose frames that way, so a new drain migrates them instead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,27 +9,28 @@ use mtxfleet_wire::Mono;
 
 use crate::server::readers::Readers;
 
-/// By then every balancer has polled, and sends them elsewhere. Also how long a cut has until it is tried again.
+/// The delay before a session is disconnected, which gives every load balancer time to poll. This is also the retry
+/// interval for a disconnect.
 const WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Strays {
-    /// From when on each session may be cut.
+    /// The earliest time at which each session may be disconnected.
     due: BTreeMap<String, Mono>,
-    /// When the pace allows the next one.
+    /// The earliest time at which the rate limit allows the next disconnect.
     next: Mono,
-    /// Since when workers read here.
+    /// When the currently connected workers were first seen.
     workers: Option<Mono>,
 }
 
 impl Strays {
-    /// Whether workers are here who do not leave by themselves.
+    /// Whether workers have stayed connected for long enough to need another drain.
     pub(super) fn has_workers(&mut self, now: Mono, readers: &Readers) -> bool {
         self.workers = self.workers.filter(|_| !readers.legs.is_empty());
         !readers.legs.is_empty() && now.since(*self.workers.get_or_insert(now)) >= WAIT
     }
 
-    /// The sessions to be cut now.
+    /// Returns the sessions to disconnect now.
     pub(super) fn turn_away(&mut self, now: Mono, readers: &Readers, per_second: f64) -> Vec<String> {
         let Readers { viewers, anonymous, publishers, .. } = readers;
         let here = || viewers.iter().chain(anonymous).chain(publishers).map(|reader| &reader.session);
@@ -69,7 +70,7 @@ mod tests {
         };
         assert!(at(0, &["a", "b"]).is_empty());
         assert_eq!(at(2_000, &["a", "b", "c"]), ["a"]);
-        assert!(at(2_050, &["a", "b", "c"]).is_empty(), "paced");
+        assert!(at(2_050, &["a", "b", "disconnects are rate-limited"]).is_empty(), "paced");
         assert_eq!(at(2_100, &["a", "b", "c"]), ["b"]);
         assert!(at(3_900, &["a", "c"]).is_empty());
         assert_eq!([at(4_000, &["a", "c"]), at(4_100, &["a", "c"])], [["a"], ["c"]]);

@@ -1,34 +1,34 @@
-//! What this node's drains came to since its agent started.
+//! Totals of this node's drains since the agent started, for the metrics endpoint.
 
 use mtxfleet_wire::{DrainOutcome, DrainRecord, LegEnd, Phase};
 
-/// Upper bounds of the buckets that the time of a phase is counted in, seconds. Deadlines are 5 s to 10 min.
+/// The upper bounds of the phase duration histogram, in seconds. Phase deadlines range from 5 s to 10 min.
 pub const PHASE_BUCKETS: [f64; 10] = [0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 600.0];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Totals {
     pub completed: u64,
     pub cancelled: u64,
-    /// In the order of [`Phase::ALL`].
+    /// The duration histogram of each phase, in the order of [`Phase::ALL`].
     pub phases: [PhaseTimes; Phase::ALL.len()],
     pub legs_moved: u64,
     pub legs_cut: u64,
-    /// Their camera published here, and went.
+    /// Legs that ended because their publishing camera left this node.
     pub legs_left: u64,
     pub readers_cut: u64,
     pub viewers_left: u64,
     pub viewers_cut: u64,
-    /// By workers' word.
+    /// Lost packets, as reported by workers.
     pub lost_packets: u64,
-    /// By workers' word. Of cameras that publish: what they did not send while they changed nodes, and what passed before a worker
-    /// read again.
+    /// Missed frames, as reported by workers. For a publishing camera, this includes frames that it did not send while
+    /// it reconnected, and frames sent before the worker resumed.
     pub missed_frames: u64,
 }
 
-/// How long one phase took, each time.
+/// A histogram of one phase's durations.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct PhaseTimes {
-    /// Each has those of the buckets below it, too.
+    /// Cumulative counts: each bucket includes the buckets below it.
     pub buckets: [u64; PHASE_BUCKETS.len()],
     pub count: u64,
     pub seconds: f64,
@@ -55,7 +55,7 @@ impl Totals {
                 LegEnd::CameraLeft => self.legs_left += 1,
             }
             self.lost_packets += leg.lost_packets.unwrap_or(0);
-            // What went with a camera is counted with it.
+            // Frames missed because a camera left are counted per camera below.
             if leg.how != LegEnd::CameraLeft {
                 self.missed_frames += leg.missed_frames.unwrap_or(0);
             }

@@ -1,4 +1,5 @@
-//! Who wants this node out of service or back, and the one rule that answers them all.
+//! Requests to drain this node or return it to service. Operators, plans, the cloud and the node itself all go through
+//! the one handler in this module.
 
 use std::time::Duration;
 
@@ -12,52 +13,59 @@ use crate::event::{Admission, Ticket};
 use crate::outbox::Outbox;
 use crate::sizing::Sizing;
 
-/// A drain for the machine's sake that was refused, since too few would be left or Redis is away, is asked for again after this.
+/// The delay before retrying a drain for an instance that is being retired. Such a drain is refused if too few nodes
+/// would remain or Redis is down.
 const LEAVE_AGAIN: Duration = Duration::from_secs(2);
 
-/// Somebody wants this node out of service, or in it.
+/// A request to take this node out of service or to keep it in service.
 #[derive(Debug)]
 pub enum Wish {
-    /// `mtxfleet drain`, which waits for the answer.
+    /// An operator ran `mtxfleet drain` and waits for the answer.
     DrainByOperator { ticket: Ticket, order: DrainOrder },
-    /// The registry's word on a drain that waits for it.
+    /// The registry has answered the admission request of a pending drain.
     Admission { drain: DrainId, answer: Admission },
-    /// `mtxfleet undrain`, which waits for the answer; or its machine was taken out of standby, where nobody does.
+    /// An operator ran `mtxfleet undrain`, or took the instance out of standby. In the second case there is no ticket
+    /// to answer.
     StayByOperator { ticket: Option<Ticket> },
-    /// The plan that this node obeys names it.
+    /// The current plan names this node for draining.
     DrainByPlan { plan: PlanId, token: Token, reason: String },
-    /// A plan began its drain, and the plans name it no more. In cleanup that is too late, and the drain ends as it would have.
+    /// The plan that started the drain has been replaced by one that does not name this node. This has no effect once
+    /// the drain is in the cleanup phase.
     StayByPlan,
-    /// Its machine is to go once enough others serve: it is ill for good and another takes its place, or its cloud takes it back
-    /// some day.
+    /// The node should drain as soon as enough other nodes are in service. It is either unhealthy and being replaced,
+    /// or the cloud has scheduled its instance for retirement.
     MakeWay { reason: String },
-    /// The cloud ends its instance, whatever the fleet wants: it is led out while there is time. `left`: as much as there is,
-    /// where that is known. `keep`: it does not end it, and the node is not to do so either.
+    /// The cloud is taking the instance out of service, so the node must drain regardless of the fleet's minimum.
+    /// `left` is the remaining time, if known. `keep` means that the instance is going into standby and must not be
+    /// terminated.
     DrainByCloud { why: String, left: Option<Duration>, keep: bool },
-    /// The same of a drain under way, whoever began it.
+    /// The cloud is taking the instance out of service during a drain, so that drain must run to completion.
     GoOnByCloud { keep: bool },
-    /// The cloud does not let its instance end.
+    /// The cloud refused to terminate the instance.
     StayByCloud { why: String },
-    /// Without a registry nobody admits drains, and two that begin within one round of gossip do not see each other. Together
-    /// they would leave too few nodes: the one that began later, which nobody has left yet, gives way.
+    /// Another node started to drain earlier, and both drains together would leave too few nodes. This happens only
+    /// without a registry, when two drains start within one gossip round. The later drain is cancelled before any
+    /// worker has moved.
     StayForAnother,
-    /// It is drained, and workers came all the same.
+    /// Workers have connected although the node is already drained.
     DrainAgain,
 }
 
-/// What the answer depends on, beside what every part sees.
+/// Facts outside the `View` that affect how a drain request is handled.
 #[derive(Debug, Clone, Copy)]
 pub struct Constraints {
-    /// An operator wants it kept.
+    /// Whether an operator has protected this node from automatic drains.
     pub is_protected: bool,
-    /// Its cloud has it in standby, or lists it as on its way out: back in service it would be drained again at once.
+    /// Whether the cloud has the instance in standby or lists it as terminating. If the node returned to service, it
+    /// would be drained again immediately.
     pub is_set_aside: bool,
-    /// The cloud ends this node's instance, or was told to.
+    /// Whether the cloud is terminating this node's instance or has been asked to.
     pub instance_ends: bool,
 }
 
 impl OwnDrain {
-    /// What plans, its machine and other drains want of this node now. `makes_way`: why its machine is to go.
+    /// Returns the requests that follow from the current plan, the instance's state and other nodes' drains.
+    /// `vacate_reason` is set if the instance is being retired.
     pub(crate) fn wishes(&mut self, view: View<'_>, sizing: &Sizing, makes_way: Option<String>) -> Vec<Wish> {
         let (now, role) = (view.now.mono, view.role());
         let plan = sizing.plans.obeyed(role, &sizing.election).map(|plan| &**plan);
@@ -88,7 +96,7 @@ impl OwnDrain {
         serving < view.settings.minimum && view.fleet.others().any(began_earlier)
     }
 
-    /// The one rule for all who want something of this node.
+    /// Handles one request to drain this node or to keep it in service.
     pub(crate) fn answer(&mut self, wish: Wish, view: View<'_>, constraints: Constraints, out: &mut Outbox) {
         let now = view.now;
         let because = |reason| DrainOrder { reason, ..DrainOrder::default() };
@@ -97,7 +105,8 @@ impl OwnDrain {
                 self.gone = order.within().map(|left| now.mono + left).or(self.gone);
                 let is_needed = order.keep || order.within_seconds.is_some();
                 if is_needed && order.ordered_by == OrderedBy::Operator {
-                    // Also of a drain under way, which a plan may have begun.
+                    // The operator's options also apply to a drain that is already running, which a plan may have
+                    // started.
                     self.pending.iter_mut().for_each(|pending| pending.order.keep(order.keep));
                     self.drain.iter_mut().for_each(|drain| drain.keep(order.keep));
                 }
@@ -105,7 +114,7 @@ impl OwnDrain {
             }
             Wish::Admission { drain, answer } => self.admission_answered(&drain, answer, view, out),
             Wish::DrainByPlan { .. } if constraints.is_protected => {
-                self.by_plan.decline(now.mono, "it is protected");
+                self.by_plan.decline(now.mono, "the node is protected");
             }
             Wish::DrainByPlan { plan, token, reason } => {
                 self.leave(None, because(reason), Some((plan, token)), view, out);
@@ -114,7 +123,7 @@ impl OwnDrain {
                 self.asked_to_leave = Some(now.mono);
                 self.leave(None, because(reason), None, view, out);
             }
-            // Too few may be left, and would be without it.
+            // Force the drain. The instance goes away even if too few nodes remain.
             Wish::DrainByCloud { why, left, keep } => {
                 if self.state == NodeState::Active {
                     self.leave(None, DrainOrder { force: true, keep, ..because(why) }, None, view, out);
@@ -127,25 +136,26 @@ impl OwnDrain {
             Wish::StayByOperator { ticket } => {
                 let answer = self.stay(view, constraints, out);
                 if let Err(refusal) = &answer {
-                    tracing::warn!("an operator wants the node back in service, and that is refused: {refusal}");
+                    tracing::warn!("cannot return the node to service as an operator requested: {refusal}");
                 }
                 out.extend(ticket.map(|ticket| Effect::Answer { ticket, answer }));
             }
             Wish::StayByPlan | Wish::StayForAnother | Wish::StayByCloud { .. } if constraints.instance_ends => {}
-            Wish::StayByPlan => _ = self.cancel("no plan wants it any more", view, out),
-            Wish::StayForAnother => _ = self.cancel("another began earlier, and too few would be left", view, out),
+            Wish::StayByPlan => _ = self.cancel("the current plan no longer drains this node", view, out),
+            Wish::StayForAnother => _ = self.cancel("another drain started earlier, and too few nodes would remain", view, out),
             Wish::StayByCloud { .. } if self.state != NodeState::Offline => {}
             Wish::StayByCloud { why } if self.was_by_hand() || constraints.is_set_aside => {
                 tracing::warn!(
                     why,
-                    "the cloud does not let this instance end: it stays, drained, until `mtxfleet undrain`"
+                    "the cloud refused to terminate this instance; the node stays drained until you run \
+                     `mtxfleet undrain`"
                 );
-                // As if it had been ordered so.
+                // Continue as if the drain had been requested with `keep`.
                 self.last_record.iter_mut().for_each(|record| record.keep = true);
             }
             Wish::StayByCloud { why } => {
-                let why = format!("the cloud does not let it end: {why}");
-                // Or the next plan would drain it again, to the same end.
+                let why = format!("the cloud refused to terminate the instance: {why}");
+                // Otherwise the next plan would drain the node again, with the same result.
                 self.by_plan.decline(now.mono, &why);
                 tracing::info!("back in service: {why}");
                 self.change_state(NodeState::Active, &why, out);
@@ -159,24 +169,24 @@ impl OwnDrain {
         if let Some(pending) = self.pending.take() {
             let withdrawn = DrainView::in_no_phase(pending.order.drain.clone(), pending.order.node.clone(), now.wall);
             self.refuse(pending, DrainRefusal::NotDraining, now.mono, out);
-            self.by_plan.decline(now.mono, "an operator withdrew its drain");
+            self.by_plan.decline(now.mono, "an operator withdrew the drain request");
             return Ok(withdrawn);
         }
         if constraints.instance_ends || constraints.is_set_aside {
             return Err(DrainRefusal::InstanceEnds);
         }
         if self.state == NodeState::Offline {
-            tracing::info!("an operator brought the node back into service");
-            self.change_state(NodeState::Active, "brought back", out);
+            tracing::info!("an operator returned the node to service");
+            self.change_state(NodeState::Active, "returned to service", out);
         } else {
-            self.cancel("an operator put the node back into service", view, out)?;
+            self.cancel("an operator returned the node to service", view, out)?;
         }
-        // The plan that may have begun it is not to begin it again at once.
-        self.by_plan.decline(now.mono, "an operator put it back into service");
+        // Prevent the current plan from restarting the drain immediately.
+        self.by_plan.decline(now.mono, "an operator returned the node to service");
         self.view(now.mono).ok_or(DrainRefusal::NotDraining)
     }
 
-    /// The drain under way; `why` is for the log.
+    /// Cancels the current drain and logs `why`.
     fn cancel(&mut self, why: &str, view: View<'_>, out: &mut Outbox) -> Result<(), DrainRefusal> {
         let drain = self.drain.as_mut().ok_or(DrainRefusal::NotDraining)?;
         let actions = drain.cancel(view.now.mono, view.now.wall).map_err(|_| DrainRefusal::TooLate)?;

@@ -1,21 +1,21 @@
-//! How available nodes, clusters and streams were, over a day, a week and a month: pure, on virtual time.
+//! Records the availability of nodes, clusters and streams over the last day, week and month. The agent takes a sample
+//! every [`SAMPLE_INTERVAL`]:
 //!
-//! What counts, seen from this agent, every [`LOOK_EVERY`]:
-//!
-//! | of | watched while | available while |
+//! | Subject | Monitored while | Available while |
 //! |---|---|---|
-//! | a node | it is a member, has served, and did not leave by a drain | it is neither suspected nor dead, and its MediaMTX serves |
+//! | a node | it is a member, has served and has not been drained | it is neither suspect nor dead, and its MediaMTX is healthy |
 //! | a cluster | the agent runs | at least one node of the role serves |
-//! | a stream | it was owned in the last month | its owner has it ready, and its bytes grow |
+//! | a stream | it was owned in the last month | its owner has it ready, and data is arriving |
 //!
-//! A camera that is away is missed where the rest of its history lets one expect it now: [`hours`]. So an agent that has just started
-//! takes over what others saw ([`Availabilities::learn`]), and each judges by itself. One that was removed for good is missed until
-//! an operator says so ([`Availabilities::forget`]).
+//! A camera that is down is reported as missing only if its history says that it is usually up at this hour
+//! ([`hours`]). A newly started agent therefore imports the history of other agents ([`Availabilities::learn`]) and
+//! then decides independently. A decommissioned camera is reported until an operator removes it
+//! ([`Availabilities::forget`]).
 //!
-//! Time in which this agent did not run, or was held up, was not watched: it is neither good nor bad. A node that was
-//! drained is out of service by intent and not watched until it is back; nor is one that launches and never served yet.
+//! Time during which this agent was stopped or stalled counts as neither available nor unavailable. Drained nodes, and
+//! new nodes that have not served yet, are not monitored.
 //!
-//! Seconds are counted on the monotonic clock and kept by wall time: 24 buckets of an hour and 31 of a day each.
+//! Seconds are measured on the monotonic clock and stored by wall-clock time, in 24 hourly and 31 daily buckets.
 
 mod hours;
 
@@ -29,60 +29,64 @@ use serde::{Deserialize, Serialize};
 
 use crate::memory::is_due;
 
-/// Time between two looks. An outage shorter than this may pass unseen.
+/// The interval between samples. A shorter outage may go unnoticed.
 pub const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// A longer pause between two looks was not watched.
+/// A longer gap between two samples does not count as monitored time.
 const WATCHED_AT_MOST: Duration = Duration::from_secs(15);
-/// The view is reckoned anew after this long.
+/// How often the availability view is recomputed.
 const RECKON_EVERY: Duration = Duration::from_secs(60);
-/// Written to disk after this long; an agent that is killed forgets as much.
+/// How often the history is written to disk. An agent that is killed loses up to this much history.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
-/// An agent that was away for less since the last look in its record takes up what was available then for available since: it was
-/// started again, or upgraded. Killed, it has a record that is up to [`SAVE_EVERY`] old.
+/// If the agent was down for less than this, as in a restart or an upgrade, subjects keep their `up_since` time. The
+/// value allows for a saved record that is up to [`SAVE_INTERVAL`] old.
 const SHORT_GAP: Duration = Duration::from_secs(90);
-/// A clock that stands before the last look in the record is believed only then: a machine without a battery for it starts
-/// years back, until it has asked for the time.
+/// For this long after startup, no samples are taken while the wall clock is earlier than the saved record. A machine
+/// without a clock battery starts years in the past until it has synchronised.
 const CLOCK_IS_SET_WITHIN: Duration = Duration::from_secs(HOUR);
-/// Seconds that a stream is missed for, however short it was there.
+/// The minimum time, in seconds, for which a stream is reported as missing.
 const MISSED_AT_LEAST: u32 = 600;
-/// One that was there for less was tried, and is no camera: some agents have not even seen it.
+/// A stream that was available for fewer seconds than this is treated as a test and never reported as missing. Some
+/// agents will not even have seen it.
 const TRIED: u32 = 15;
-/// Things that are kept. Of more, those not seen for longest are forgotten, streams before nodes.
+/// The maximum number of subjects in the history. Beyond this, the least recently available ones are evicted, streams
+/// before nodes.
 const MAX_KEPT: usize = 4_000;
 
 const HOUR: u64 = 3_600;
 const DAY: u64 = 24 * HOUR;
 const HOURS: usize = 24;
 const DAYS: usize = 31;
-/// Of the file. A later version is not read, and not written over until there is something new to say.
+/// The version of the file format. A file with a later version is ignored, and is not overwritten until there is new
+/// data.
 pub const VERSION: u32 = 1;
 
-/// What is on disk.
+/// The availability history as it is saved to disk.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Record {
     pub version: u32,
-    /// The last look in it.
+    /// The time of the last sample in this record.
     #[serde(default)]
     pub at: UnixMillis,
     pub kept: Vec<(Subject, History)>,
 }
 
-/// Seconds available and watched, by the number of the hour and of the day since 1970.
+/// One subject's seconds available and seconds monitored, keyed by hour and by day since the Unix epoch.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct History {
     hours: BTreeMap<u64, (u32, u32)>,
     days: BTreeMap<u64, (u32, u32)>,
     up_since: Option<UnixMillis>,
-    /// Of a stream: its camera published it.
+    /// For a stream, whether its camera publishes it rather than being pulled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     published: bool,
-    /// Seconds watched since it was last available; `None` in a record of before that was counted.
+    /// The seconds monitored since the subject was last available. `None` in records from older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     away: Option<u32>,
-    /// Of a stream that its camera published: when it was there.
+    /// For a published stream, the hours in which it was available.
     #[serde(default, skip_serializing_if = "Hours::is_empty")]
     there: Hours,
-    /// An operator took it away for good. This stays for as long as others may remember the stream.
+    /// Whether an operator has decommissioned the stream. The flag is kept for as long as other agents may remember the
+    /// stream.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     forgotten: bool,
 }
@@ -98,25 +102,26 @@ pub struct Availabilities {
 }
 
 impl Availabilities {
-    /// Goes on from what was kept; what this version cannot have written is left out.
+    /// Continues from a saved record. A record with a different version is ignored.
     pub fn new(record: Option<Record>, wall: UnixMillis) -> Self {
         let record = record.filter(|record| record.version == VERSION).unwrap_or_default();
-        // The clock may not be set yet.
+        // Use the absolute difference, because the clock may not be set yet.
         let was_away = Duration::from_millis(wall.0.abs_diff(record.at.0));
         let mut kept: BTreeMap<Subject, History> = record.kept.into_iter().take(MAX_KEPT).collect();
         for history in kept.values_mut() {
-            // Nobody watched in between.
+            // After a longer gap, it is unknown whether the subject stayed up.
             history.up_since = history.up_since.filter(|_| was_away < SHORT_GAP);
         }
         Self { kept, looked_at: record.at, ..Self::default() }
     }
 
-    /// True when [`Availabilities::look`] has something to do.
+    /// Whether it is time to call [`Availabilities::sample`].
     pub fn is_due(&self, now: Mono) -> bool {
         self.looked.is_none_or(|looked| now.since(looked) >= LOOK_EVERY)
     }
 
-    /// Takes in who is available now. A stream that was known and is not in `seen` is not available. True: the record is to be saved.
+    /// Records which subjects are available now. A known stream that is absent from `seen` counts as unavailable.
+    /// Returns true if the record should be saved.
     pub fn look(&mut self, now: Mono, wall: UnixMillis, seen: impl IntoIterator<Item = (Subject, bool)>) -> bool {
         if self.looked.is_none() && wall < self.looked_at && now < Mono(CLOCK_IS_SET_WITHIN) {
             return false;
@@ -137,19 +142,19 @@ impl Availabilities {
             let Some(history) = self.kept.get_mut(&subject) else { continue };
             match subject {
                 Subject::Stream(_) => history.add(wall, seconds, false),
-                // Out of service by intent: not watched, and not up.
+                // The node was taken out of service deliberately, so this time is not monitored.
                 Subject::Node(_) | Subject::Cluster(_) => history.up_since = None,
             }
         }
         if is_due(&mut self.reckoned, now, RECKON_EVERY) {
             self.reckon(wall);
         }
-        // The first look has nothing to save.
+        // There is nothing to save after the first sample.
         self.saved.get_or_insert(now);
         is_due(&mut self.saved, now, SAVE_EVERY)
     }
 
-    /// Which streams are published by their cameras, and which are pulled.
+    /// Records which streams are published by their cameras and which are pulled.
     pub fn note_sources<'a>(&mut self, sources: impl Iterator<Item = (&'a StreamName, bool)>) {
         for (stream, published) in sources {
             if let Some(history) = self.kept.get_mut(&Subject::Stream(stream.to_string())) {
@@ -158,7 +163,8 @@ impl Availabilities {
         }
     }
 
-    /// Takes in the record of another agent: streams that their cameras published. Order and repeats do not matter.
+    /// Merges the history of published streams from another agent's record. Order and repetition do not affect the
+    /// result.
     pub fn learn(&mut self, record: Record) {
         if record.version != VERSION {
             return;
@@ -168,16 +174,16 @@ impl Availabilities {
                 self.kept.entry(subject).or_default().learn(history);
             }
         }
-        // Nobody is missed before the next look.
+        // Do not report any stream as missing before the next sample.
         (self.looked, self.reckoned) = (None, None);
     }
 
-    /// False: there is no such stream.
+    /// Whether the stream is in the history and has not been forgotten.
     pub fn knows(&self, stream: &StreamName) -> bool {
         self.kept.get(&Subject::Stream(stream.to_string())).is_some_and(|history| !history.forgotten)
     }
 
-    /// Nobody is to miss it any more. It begins anew if it ever comes back.
+    /// Stops reporting the stream as missing. If the stream returns, it starts with an empty history.
     pub fn forget(&mut self, stream: &StreamName) {
         if let Some(history) = self.kept.get_mut(&Subject::Stream(stream.to_string())) {
             history.forgotten = true;
@@ -185,15 +191,16 @@ impl Availabilities {
         }
     }
 
-    /// Whether cameras publish to this fleet, or did in the last month.
+    /// Whether any camera has published to this fleet in the last month.
     pub fn knows_publishers(&self) -> bool {
         self.kept.values().any(|history| history.published && !history.forgotten)
     }
 
-    /// Streams that were published, are not available now, and usually are at this hour. Each is missed for as long as it was
-    /// there before in this month, but for [`TRIED`] and [`MISSED_AT_LEAST`]. So one that somebody tried is soon forgotten, and a camera is not.
+    /// Returns the published streams that are down now but are usually up at this hour. A stream is reported for as
+    /// long as it was available during the last month, subject to [`MIN_UPTIME_SECONDS`] and [`MIN_MISSING_SECONDS`]. A
+    /// test stream is therefore soon dropped, while a real camera is not.
     pub fn missed(&self) -> impl Iterator<Item = StreamName> {
-        // Before the first look nobody knows.
+        // Nothing is known before the first sample.
         let (has_looked, hour) = (self.looked.is_some(), self.looked_at.0 / 1_000 / HOUR);
         let is_missed = move |history: &History| {
             has_looked
@@ -210,7 +217,7 @@ impl Availabilities {
         )
     }
 
-    /// As it was reckoned last.
+    /// Returns the most recently computed view.
     pub fn view(&self) -> std::sync::Arc<AvailabilityView> {
         std::sync::Arc::clone(&self.view)
     }
@@ -224,7 +231,7 @@ impl Availabilities {
         for history in self.kept.values_mut() {
             history.forget(wall);
         }
-        // A stream that was not available for a month is none any more; nor is a node that nobody watched for as long.
+        // Drop streams that have been unavailable for a month, and nodes that have not been monitored for a month.
         self.kept.retain(|subject, history| match subject {
             Subject::Stream(_) => history.days.values().any(|(available, _)| *available > 0) || history.days.len() < 2,
             Subject::Node(_) => !history.days.is_empty(),
@@ -262,24 +269,24 @@ impl Availabilities {
 }
 
 impl History {
-    /// Seconds available and watched in this month.
+    /// Returns the seconds available and the seconds monitored over the last month.
     pub fn total(&self) -> (u32, u32) {
         let sum =
             |(up, watched): (u32, u32), day: &(u32, u32)| (up.saturating_add(day.0), watched.saturating_add(day.1));
         self.days.values().fold((0, 0), sum)
     }
 
-    /// On which it was available last.
+    /// Returns the last day on which the subject was available.
     fn last_day(&self) -> Option<u64> {
         self.days.iter().rev().find(|(_, (up, _))| *up > 0).map(|(day, _)| *day)
     }
 
-    /// What another agent saw of the same stream.
+    /// Merges another agent's history of the same stream.
     fn learn(&mut self, other: Self) {
         let mut there = std::mem::take(&mut self.there);
         there.learn(&other.there);
         match other.last_day().cmp(&self.last_day()) {
-            // It was there after this agent saw it last, or before this agent was.
+            // The other agent saw the stream more recently, or this agent has never seen it.
             Ordering::Greater => *self = Self { up_since: self.up_since, ..other },
             Ordering::Equal => self.forgotten |= other.forgotten,
             Ordering::Less => {}
@@ -287,7 +294,8 @@ impl History {
         self.there = there;
     }
 
-    /// Seconds since it was last available; at most as many, where a record of before did not say.
+    /// Returns the seconds since the subject was last available. For a record from an older release, this is an upper
+    /// bound.
     fn away(&self) -> u32 {
         let (up, watched) = self.total();
         self.away.unwrap_or(watched.saturating_sub(up))
@@ -303,21 +311,21 @@ impl History {
             [(&mut self.hours, second / HOUR, HOUR as u32), (&mut self.days, second / DAY, DAY as u32)]
         {
             let (up, watched) = buckets.entry(number).or_default();
-            // A clock that was set back can bring the same hour twice.
+            // Cap the bucket, because the same hour occurs twice if the clock is set back.
             *watched = watched.saturating_add(seconds).min(full);
             *up = up.saturating_add(if available { seconds } else { 0 }).min(*watched);
         }
         self.up_since = if available { self.up_since.or(Some(wall)) } else { None };
     }
 
-    /// What is over, and what is yet to come: a clock that was ahead once must not keep its hours for ever.
+    /// Drops expired buckets, and future buckets left by a clock that was once ahead.
     fn forget(&mut self, wall: UnixMillis) {
         let second = wall.0 / 1_000;
         let (hour, day) = (second / HOUR, second / DAY);
         self.hours.retain(|number, _| *number <= hour && *number + HOURS as u64 > hour);
         self.days.retain(|number, _| *number <= day && *number + DAYS as u64 > day);
         if self.published {
-            // An hour is judged when it is over. What others saw in it stays.
+            // Only completed hours are evaluated. Hours learned from other agents are kept.
             let was_there = self.hours.range(..hour).filter(|(_, (up, watched))| *up > 0 && *up >= watched / 2);
             was_there.for_each(|(hour, _)| self.there.note(*hour));
         }

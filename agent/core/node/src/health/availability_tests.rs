@@ -1,3 +1,4 @@
+//! Tests the availability history and the detection of missing cameras, on virtual time.
 use proptest::prelude::*;
 
 use super::*;
@@ -13,7 +14,7 @@ fn stream(name: &str) -> Subject {
     Subject::Stream(name.into())
 }
 
-/// Virtual time, looked at every 15 s: less often is not watched.
+/// An availability history on virtual time. It is sampled every 15 s, the longest gap that counts as monitored.
 struct World {
     kept: Availabilities,
     second: u64,
@@ -32,7 +33,8 @@ impl World {
         }
     }
 
-    /// Until then, beside a camera that publishes from 8 to 18 o'clock; gives the hours at the end of which it was missed.
+    /// Runs until `until` with a camera that publishes from 08:00 to 18:00. Returns the hours at whose end it was
+    /// reported as missing.
     fn run_by_day(&mut self, until: u64) -> Vec<u64> {
         let (mut missed, there) = (Vec::new(), [(stream("gate"), true)]);
         while self.second < until {
@@ -44,12 +46,12 @@ impl World {
         missed
     }
 
-    /// What is called `gate`.
+    /// Marks the stream `gate` as published by its camera.
     fn publishes(&mut self) {
         self.kept.note_sources([(&gate(), true)].into_iter());
     }
 
-    /// Another agent, which starts now with this record.
+    /// Creates another agent that starts now with this record.
     fn beside(&self, record: Option<Record>) -> Self {
         Self { kept: Availabilities::new(record, wall(self.second)), second: self.second }
     }
@@ -84,7 +86,7 @@ fn an_outage_of_a_quarter_of_an_hour_is_seen_in_the_day_the_week_and_the_month()
     for window in [line.day, line.week, line.month] {
         assert_eq!((window.watched_seconds, window.watched_seconds - window.available_seconds), (4 * HOUR, 900));
     }
-    assert_eq!(line.up_since, Some(wall(5 + 3 * HOUR + 15)), "the first look at which it was back");
+    assert_eq!(line.up_since, Some(wall(5 + 3 * HOUR + 15)), "the first sample after the outage");
 }
 
 #[test]
@@ -141,9 +143,9 @@ fn a_camera_with_daily_hours_is_missed_when_it_does_not_come_and_not_each_night(
         missed
     };
     missed_at(3, true);
-    assert_eq!(missed_at(4, true), [] as [u64; 0], "it is as it always was");
+    assert_eq!(missed_at(4, true), [] as [u64; 0], "the usual pattern is not reported");
     let by_day: Vec<u64> = (9..15).collect();
-    assert_eq!(missed_at(2, false), [by_day.clone(), by_day].concat(), "an hour late, and still on the second day");
+    assert_eq!(missed_at(2, false), [by_day.clone(), by_day].concat(), "reported from an hour after it is due, on both days");
     assert_eq!(missed_at(1, true), [] as [u64; 0]);
 }
 
@@ -152,10 +154,10 @@ fn a_node_that_was_launched_in_the_afternoon_misses_no_camera_that_leaves_each_e
     let mut old = World::new();
     old.run_by_day(6 * DAY + 14 * HOUR);
     let mut alone = old.beside(None);
-    assert_eq!(alone.run_by_day(7 * DAY), [18, 19, 20], "nobody answered it");
+    assert_eq!(alone.run_by_day(7 * DAY), [18, 19, 20], "without another agent's history, the camera is reported");
     let mut young = old.beside(None);
     young.kept.learn(old.kept.record());
-    assert_eq!(young.kept.missed().count(), 0, "it has not looked yet");
+    assert_eq!(young.kept.missed().count(), 0, "no sample has been taken yet");
     assert_eq!(young.run_by_day(7 * DAY), [] as [u64; 0]);
 
     old.run(600, &[]);
@@ -173,7 +175,7 @@ fn what_another_agent_saw_meanwhile_is_learned_of_cameras_that_are_known_too() {
     old.run_by_day(4 * DAY + 20 * HOUR);
     away.second = old.second;
     away.run(60, &[]);
-    assert_eq!(away.kept.missed().count(), 1, "of one day nobody knows what is usual");
+    assert_eq!(away.kept.missed().count(), 1, "one day of history shows no pattern");
     away.kept.learn(old.kept.record());
     away.run(60, &[]);
     assert_eq!(away.kept.missed().count(), 0);
@@ -202,10 +204,10 @@ fn a_camera_that_was_removed_for_good_is_missed_by_nobody_and_learned_again_from
         assert_eq!(agent.kept.missed().count(), 0);
     }
 
-    // Another camera has its name.
+    // A different camera now uses the same name.
     world.run(HOUR, &[(stream("gate"), true)]);
     world.publishes();
-    assert_eq!(world.line(&stream("gate")).expect("known").day.ratio(), Some(1.0), "it begins anew");
+    assert_eq!(world.line(&stream("gate")).expect("known").day.ratio(), Some(1.0), "the history starts again");
     world.run(60, &[]);
     assert_eq!(world.kept.missed().count(), 1);
 }
@@ -213,7 +215,7 @@ fn a_camera_that_was_removed_for_good_is_missed_by_nobody_and_learned_again_from
 #[test]
 fn a_stream_that_somebody_tried_for_some_seconds_is_missed_by_no_agent() {
     for (seconds, missed) in [(3, 0), (10, 0), (60, 1)] {
-        // Agents look at moments of their own.
+        // Agents sample at different offsets.
         for first in 1..=5 {
             let mut world = World::new();
             world.run(HOUR + first, &[]);
@@ -225,7 +227,7 @@ fn a_stream_that_somebody_tried_for_some_seconds_is_missed_by_no_agent() {
                     world.publishes();
                 }
             }
-            assert_eq!(world.kept.missed().count(), missed, "there for {seconds} s");
+            assert_eq!(world.kept.missed().count(), missed, "available for {seconds} s");
         }
     }
 }
@@ -242,7 +244,7 @@ fn a_record_of_before_hours_were_kept_says_how_long_a_camera_is_away() {
     world.run(HOUR / 2 - 60, &[]);
     assert_eq!(world.kept.missed().count(), 1);
     world.run(120, &[]);
-    assert_eq!(world.kept.missed().count(), 0, "it is away for longer than it was ever there");
+    assert_eq!(world.kept.missed().count(), 0, "the camera has been down for longer than it was up");
 }
 
 #[test]
@@ -252,9 +254,9 @@ fn a_node_that_is_not_looked_at_is_not_counted() {
     let before = world.line(&node("a")).expect("known").day;
     world.run(HOUR, &[]);
     let line = world.line(&node("a")).expect("known");
-    assert_eq!((line.day, line.up_since), (before, None), "drained: by intent");
+    assert_eq!((line.day, line.up_since), (before, None), "a drained node is not monitored");
     world.run(5, &[(node("a"), true)]);
-    assert_eq!(world.line(&node("a")).expect("known").up_since, Some(wall(2 * HOUR + 5)), "since it is back");
+    assert_eq!(world.line(&node("a")).expect("known").up_since, Some(wall(2 * HOUR + 5)), "the node is up since its return");
 }
 
 #[test]
@@ -265,7 +267,7 @@ fn a_node_that_launches_is_watched_from_its_first_service_on() {
     world.run(60, &[(node("a"), true)]);
     world.run(20, &[(node("a"), false)]);
     let day = world.line(&node("a")).expect("it has served").day;
-    assert_eq!((day.available_seconds, day.watched_seconds), (60, 80), "and once it has, it may fail");
+    assert_eq!((day.available_seconds, day.watched_seconds), (60, 80), "downtime counts once the node has served");
 }
 
 #[test]
@@ -297,9 +299,9 @@ fn what_is_up_stays_up_over_a_restart_of_the_agent_and_not_over_a_long_absence()
         world.line(&node("a")).expect("known").up_since
     };
     assert_eq!(restart(2, true), since);
-    assert_eq!(restart(80, true), since, "killed, with a record that is a minute old");
+    assert_eq!(restart(80, true), since, "the agent was killed, and its record is a minute old");
     assert_ne!(restart(100, true), since);
-    assert_eq!(restart(2, false), None, "it went meanwhile");
+    assert_eq!(restart(2, false), None, "the node went down during the restart");
 }
 
 #[test]
@@ -379,8 +381,8 @@ fn a_clock_that_is_not_set_yet_after_a_start_costs_nothing_of_the_record() {
     kept.look(mono(300), wall(3 * DAY + 300), seen());
     let month = |kept: &Availabilities| kept.view().lines[0].month.watched_seconds;
     assert!(month(&kept) > 3 * DAY - 60, "{}", month(&kept));
-    assert_eq!(kept.view().lines[0].up_since, Some(wall(3 * DAY + 300)), "nobody knows what was in between");
-    // One that was ahead when it was written is believed after a while.
+    assert_eq!(kept.view().lines[0].up_since, Some(wall(3 * DAY + 300)), "the time in between is unknown");
+    // If the record's own clock was ahead, the current clock is trusted after a while.
     let mut kept = Availabilities::new(Some(world.kept.record()), wall(0));
     kept.look(mono(HOUR), wall(HOUR), seen());
     assert!(month(&kept) <= DAY, "{}", month(&kept));

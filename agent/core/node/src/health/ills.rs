@@ -1,15 +1,15 @@
-//! What is wrong with this node, and what is tried against it: pure, on virtual time.
+//! Tracks this node's health faults, and decides when to restart MediaMTX and when to ask for a replacement.
 //!
 //! ```text
-//!            an ill lasts for its grace            restarts, 30 s, 90 s, 270 s apart
-//!   Well --------------------------------> Ill -----------------------------------> Hopeless
-//!    ^                                      |     or no command to restart, for 2 min   |  asks to be replaced
+//!            a fault outlasts its grace period     restarts, 30 s, 90 s, 270 s apart
+//!   Healthy --------------------------> Unhealthy ----------------------------> Needs replacement
+//!    ^                                      |     or 2 min without a restart command     |
 //!    +--------------------------------------+--------------------------------------------+
-//!                                  no ill any more
+//!                                  all faults cleared
 //! ```
-//! A node that is ill is *idle because broken*: it says so, nobody takes it for the least loaded, and balancers are told
-//! `down`. A full disk is not cured by a restart, which would cut who still reads here; an API that answers oddly, to a wrong
-//! password perhaps, is only told.
+//! An unhealthy node reports its faults, so that it is not mistaken for the least loaded node, and load balancers
+//! receive `down`. A full disk does not trigger a restart, which would not help and would disconnect readers.
+//! Unexpected API responses, such as after a wrong password, are only reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,72 +18,74 @@ use mtxfleet_wire::{HealthReport, Ill, Mono, NodeId};
 
 use crate::memory::is_due;
 
-/// MediaMTX is restarted by its own supervisor first, if it has one.
+/// The grace period for an API failure. It gives MediaMTX's own supervisor time to restart it first.
 const SERVER_GRACE: Duration = Duration::from_secs(10);
-/// An agent and its server start together, and a large configuration takes its time.
+/// The grace period at startup. The agent and MediaMTX start together, and a large configuration takes time to load.
 const BOOT_GRACE: Duration = Duration::from_secs(60);
-/// With an API that is silent and an RTSP port that answers, the machine may only be short of time: a restart would cut who
-/// reads there.
+/// How long to delay a restart while the API is down but the RTSP port responds. The machine may only be overloaded,
+/// and a restart would disconnect its readers.
 const API_PATIENCE: Duration = Duration::from_secs(60);
-/// Checks of the RTSP port that fail in a row: one may be lost on a busy machine.
+/// The number of consecutive failed RTSP checks that make a fault. A single check can fail on a busy machine.
 const RTSP_FAILURES: u32 = 2;
-/// MediaMTX itself closes a source that is silent for 25 s at most (`readTimeout` as rendered).
+/// The grace period for stalled streams. MediaMTX closes a stalled source itself within 25 s (the rendered
+/// `readTimeout`).
 const STREAMS_GRACE: Duration = Duration::from_secs(30);
 const DISK_GRACE: Duration = Duration::from_secs(10);
-/// After so many restarts that did not help, nothing more is tried.
+/// The maximum number of restarts before the agent gives up.
 const RESTARTS: u32 = 3;
-/// Where there is nothing to try, an illness is hopeless after so many times the pause between two restarts.
+/// Without a restart command, the node asks for replacement after this multiple of the restart back-off.
 const HOPELESS_AFTER: u32 = 4;
-/// A node that is well for so long has a clean slate.
+/// The restart count is reset once the node has been healthy for this long.
 const CURED_AFTER: Duration = Duration::from_secs(300);
 
-/// Time between two checks of one's own RTSP port; and while the API is silent, when it tells what is wrong.
+/// The interval between checks of this node's own RTSP port. A shorter interval applies while the API is down.
 pub const CHECK_EVERY: Duration = Duration::from_secs(10);
 const CHECK_EVERY_IN_DOUBT: Duration = Duration::from_secs(3);
-/// Time between two samples of peers, and how many peers are in one.
+/// The interval between health checks of peers.
 pub const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 pub const SAMPLE: usize = 3;
-/// Peers that did not answer are asked again as often as one's own port in doubt, and so many at once.
+/// The maximum number of unreachable peers that are rechecked in one round.
 const ASKED_AGAIN: usize = 10;
 
-/// What was seen at one moment. `None` is unknown, and neither an ill nor a cure.
+/// The health signals at one moment. `None` means unknown, and neither raises nor clears a fault.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Signs {
-    /// MediaMTX's API answers; `None` before it ever did.
+    /// Whether MediaMTX's API responds. `None` before the first sample.
     pub server: Option<bool>,
-    /// It answers, and not as it should.
+    /// Whether the API responds with something unexpected.
     pub odd: bool,
-    /// At least one stream delivers; `None` where there is none to judge by.
+    /// Whether at least one stream delivers data. `None` if there are no streams to go by.
     pub streams: Option<bool>,
-    /// There is room where recordings go.
+    /// Whether the recording disk has enough free space.
     pub disk: Option<bool>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HealthSettings {
-    /// A command is configured that starts MediaMTX again.
+    /// Whether a command to restart MediaMTX is configured.
     pub can_restart: bool,
-    /// From the first restart to the second, 30 s; three times as long each time.
+    /// The delay between the first and second restart, 30 s by default. It triples after each restart.
     pub back_off: Duration,
-    /// A full disk is hopeless after so long, 10 min: a retention may yet empty it.
+    /// How long the disk may stay full before the node asks for replacement, 10 min by default. Retention may free
+    /// space in that time.
     pub disk_patience: Duration,
 }
 
 #[derive(Debug, Default)]
 pub struct Ills {
     started: Mono,
-    /// Since when each sign is bad.
+    /// When each failing check began to fail.
     bad_since: BTreeMap<Ill, Mono>,
-    /// Whether its own RTSP port answers; one check that fails says nothing.
+    /// Whether this node's own RTSP port responds. A single failed check does not change this.
     rtsp: Option<bool>,
-    /// Of that port, in a row.
+    /// The number of consecutive failed checks of the RTSP port.
     failed_checks: u32,
     restarts: u32,
     last_restart: Option<Mono>,
     ill_since: Option<Mono>,
     well_since: Option<Mono>,
     hopeless: bool,
-    /// MediaMTX has answered since this agent started.
+    /// Whether MediaMTX has responded since this agent started.
     served: bool,
     unreachable: BTreeSet<NodeId>,
     checked: Option<Mono>,
@@ -98,12 +100,13 @@ impl Ills {
         Self { started, ..Self::default() }
     }
 
-    /// Takes in what is seen now. True: start MediaMTX again, at once. `in_service`: a node on its way out is left alone.
+    /// Updates the faults from the current signals. Returns true if MediaMTX should be restarted now. A node that is
+    /// not `in_service` is never restarted or replaced.
     #[must_use]
     pub fn see(&mut self, now: Mono, signs: Signs, in_service: bool, settings: HealthSettings) -> bool {
         self.served |= signs.server == Some(true);
         let server = match signs.server {
-            // It has not come up yet: bad only when that lasts.
+            // MediaMTX has not come up yet. That is a fault only after the startup grace period.
             Some(false) | None if !self.served => (now.since(self.started) >= BOOT_GRACE).then_some(false),
             known => known,
         };
@@ -141,7 +144,7 @@ impl Ills {
         false
     }
 
-    /// Whether its own RTSP port answered.
+    /// Records whether this node's own RTSP port responded.
     pub fn checked(&mut self, now: Mono, rtsp: bool) {
         self.failed_checks = if rtsp { 0 } else { self.failed_checks + 1 };
         if rtsp || self.failed_checks >= RTSP_FAILURES {
@@ -150,7 +153,7 @@ impl Ills {
         }
     }
 
-    /// Whether a peer's RTSP port answered. A peer whose agent does not answer either is not a broken server's doing.
+    /// Records whether a peer's RTSP port responded. Call this only if the peer's agent is reachable.
     pub fn checked_peer(&mut self, peer: NodeId, rtsp: bool) {
         if rtsp {
             self.unreachable.remove(&peer);
@@ -159,12 +162,12 @@ impl Ills {
         }
     }
 
-    /// Peers that are no more, or not heard, are not unreachable but gone.
+    /// Removes peers that are no longer alive from the unreachable set.
     pub fn keep_peers(&mut self, is_alive: impl Fn(&NodeId) -> bool) {
         self.unreachable.retain(is_alive);
     }
 
-    /// What is wrong, each ill once it lasted for its grace.
+    /// Returns the faults that have outlasted their grace periods.
     pub fn ills(&self, now: Mono) -> Vec<Ill> {
         let lasts = |(ill, since): (&Ill, &Mono)| (now.since(*since) >= grace(*ill)).then_some(*ill);
         self.bad_since.iter().filter_map(lasts).collect()
@@ -182,15 +185,16 @@ impl Ills {
         }
     }
 
-    /// True when the node's own RTSP port is to be checked now; it is not due again until [`CHECK_EVERY`] later, or sooner in
-    /// doubt.
+    /// Whether to check this node's own RTSP port now. Returns true once per [`CHECK_INTERVAL`], or more often while
+    /// the API is down.
     pub fn check_is_due(&mut self, now: Mono) -> bool {
         let in_doubt = self.bad_since.contains_key(&Ill::Server);
         let pause = if in_doubt { CHECK_EVERY_IN_DOUBT } else { CHECK_EVERY };
         is_due(&mut self.checked, now, pause)
     }
 
-    /// Which of `peers` to check now: a few in turn, so that each is checked by some nodes and none by all at once.
+    /// Returns the peers to check now. A few are chosen in rotation, so that every peer is checked without all nodes
+    /// checking it together.
     pub fn sample<T>(&mut self, now: Mono, peers: Vec<T>) -> Vec<T> {
         if peers.is_empty() || !is_due(&mut self.sampled, now, SAMPLE_EVERY) {
             return Vec::new();
@@ -198,7 +202,7 @@ impl Ills {
         in_turn(peers, &mut self.samples, SAMPLE)
     }
 
-    /// Peers that did not answer, and are to be asked again now: what is told of them is to be over when they are back.
+    /// Returns the unreachable peers to recheck now, so that the report about them clears soon after they recover.
     pub fn ask_again(&mut self, now: Mono) -> Vec<NodeId> {
         if self.unreachable.is_empty() || !is_due(&mut self.asked_again, now, CHECK_EVERY_IN_DOUBT) {
             return Vec::new();
@@ -214,7 +218,7 @@ impl Ills {
             Some(false) => {
                 self.bad_since.entry(ill).or_insert(now);
             }
-            // No stream is left to judge by: what was wrong with those that were there is over.
+            // No streams are left, so the fault about them no longer applies.
             None if ill == Ill::Streams => {
                 self.bad_since.remove(&ill);
             }
@@ -233,7 +237,7 @@ impl Ills {
     }
 }
 
-/// Some of all, the next ones each time. `all` is not empty.
+/// Returns the next `count` items in rotation. `all` must not be empty.
 fn in_turn<T>(mut all: Vec<T>, turn: &mut usize, at_once: usize) -> Vec<T> {
     let start = *turn % all.len();
     *turn = turn.wrapping_add(at_once);
@@ -269,7 +273,8 @@ mod tests {
         Mono(Duration::from_secs(seconds))
     }
 
-    /// Seconds at which MediaMTX was started again, and the first at which the node was hopeless.
+    /// Returns the seconds at which MediaMTX was restarted, and the first second at which the node asked for
+    /// replacement.
     fn run(health: &mut Ills, signs: Signs, seconds: std::ops::Range<u64>) -> (Vec<u64>, Option<u64>) {
         run_with(SETTINGS, health, signs, seconds)
     }
@@ -315,7 +320,7 @@ mod tests {
                 .collect()
         };
         assert_eq!(due(&mut health, WELL, 0..21), [0, 10, 20]);
-        assert_eq!(due(&mut health, AWAY, 21..31), [23, 26, 29], "two answers before it is taken for ill");
+        assert_eq!(due(&mut health, AWAY, 21..31), [23, 26, 29], "two checks run before the fault is raised");
     }
 
     #[test]
@@ -326,9 +331,9 @@ mod tests {
         let mut health = Ills::new(at(0));
         health.checked(at(100), true);
         assert_eq!(run(&mut health, AWAY, 100..115).0, [] as [u64; 0]);
-        assert_eq!(health.report(at(115)).ills, [Ill::Server], "it is said all the same");
+        assert_eq!(health.report(at(115)).ills, [Ill::Server], "the fault is still reported");
         health.checked(at(110), false);
-        assert_eq!(run(&mut health, AWAY, 115..120).0, [] as [u64; 0], "one check may be lost");
+        assert_eq!(run(&mut health, AWAY, 115..120).0, [] as [u64; 0], "one failed check is tolerated");
         health.checked(at(120), false);
         assert_eq!(run(&mut health, AWAY, 120..125).0, [120]);
     }
@@ -356,10 +361,10 @@ mod tests {
         run(&mut health, WELL, 25..26);
         let report = health.report(at(25));
         assert_eq!((report.ills, report.hopeless, report.restarts), (vec![], false, 1));
-        // Not cured for long: the next restart waits for its turn.
+        // The node was healthy only briefly, so the back-off still applies.
         assert_eq!(run(&mut health, AWAY, 26..60).0, [50]);
         run(&mut health, WELL, 60..400);
-        assert_eq!(run(&mut health, AWAY, 400..420).0, [410], "a clean slate after five minutes");
+        assert_eq!(run(&mut health, AWAY, 400..420).0, [410], "the restart count resets after five minutes");
     }
 
     #[test]
@@ -381,10 +386,10 @@ mod tests {
     fn an_rtsp_port_that_fails_twice_is_an_ill() {
         let mut health = Ills::new(at(0));
         health.checked(at(0), false);
-        assert!(!health.see(at(9), WELL, true, SETTINGS), "once is nothing, however long the next check takes");
+        assert!(!health.see(at(9), WELL, true, SETTINGS), "a single failure is not a fault");
         health.checked(at(10), true);
         health.checked(at(20), false);
-        assert!(!health.see(at(29), WELL, true, SETTINGS), "nor is twice with an answer between");
+        assert!(!health.see(at(29), WELL, true, SETTINGS), "non-consecutive failures are not a fault");
         health.checked(at(30), false);
         assert!(health.see(at(30), WELL, true, SETTINGS), "restarted");
         health.checked(at(40), true);
@@ -409,7 +414,7 @@ mod tests {
             let never = Signs { server, ..Signs::default() };
             assert!(health.report(at(0)).starting);
             assert_eq!(run(&mut health, never, 0..75).0, [70]);
-            assert!(!health.report(at(75)).starting, "it is ill");
+            assert!(!health.report(at(75)).starting, "the node is unhealthy, not starting");
         }
     }
 
@@ -456,6 +461,6 @@ mod tests {
         let many: BTreeSet<NodeId> = (0..25).map(|n| NodeId::new(format!("n{n}")).expect("valid")).collect();
         many.iter().for_each(|node| health.checked_peer(node.clone(), false));
         let rounds = (0..3).flat_map(|round| health.ask_again(at(100 + 3 * round)));
-        assert_eq!(rounds.collect::<BTreeSet<_>>(), many, "each in its turn");
+        assert_eq!(rounds.collect::<BTreeSet<_>>(), many, "every peer is rechecked in rotation");
     }
 }

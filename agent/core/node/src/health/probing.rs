@@ -1,8 +1,10 @@
-//! Whether a distribution node gets any stream, while none flows here; and whether anybody finds the cameras of an ingestion node.
+//! Detects a distribution node that cannot get any stream, and an ingestion node that the rest of the fleet cannot
+//! find.
 //!
-//! MediaMTX closes a source that stays silent. So a node that reaches no owner has no stream left to judge it by: it is idle, and
-//! looks the least loaded, while its readers get errors. When MediaMTX was sent to an owner and nothing flows a while later, the
-//! node therefore reads a few streams itself, until one flows. That tells it from a reader that gave up, and from a slow start.
+//! MediaMTX closes a source that sends no data. A node that cannot reach any owner therefore has no streams and looks
+//! idle, while its readers get errors. If no data flows some time after MediaMTX was directed to an owner, the node
+//! reads a few streams itself until one delivers. That distinguishes a real fault from a slow start or a reader that
+//! gave up.
 
 use std::time::Duration;
 
@@ -13,30 +15,32 @@ use crate::View;
 use crate::verdict::kinds::OTHER_KEY;
 use crate::verdict::own::host;
 
-/// MediaMTX gives a source so long to be ready (`sourceOnDemandStartTimeout`).
+/// How long MediaMTX waits for a source to become ready (`sourceOnDemandStartTimeout`).
 const READY_WITHIN: Duration = Duration::from_secs(10);
 
-/// Who has just started may not have heard everybody yet, and who is silent for less may be back in a moment.
+/// How long a node may be without contact to an ingestion node. This covers startup and brief interruptions.
 const HEARD_WITHIN: Duration = Duration::from_secs(15);
 
-/// Streams tried at once, of as many owners as possible: what ails one camera, or one owner, does not ail this node.
+/// The number of streams probed together. They come from as many owners as possible, so that one faulty camera or owner
+/// does not make this node unhealthy.
 const TRIED: usize = 3;
 
 #[derive(Debug, Default)]
 pub struct Probing {
-    /// When MediaMTX was first sent to an owner since a stream flowed.
+    /// When MediaMTX was first directed to an owner since data last flowed.
     sent: Option<Mono>,
-    /// Read by this node itself now.
+    /// The streams that this node is reading as probes.
     pub streams: Vec<StreamName>,
-    /// When an ingestion node was alive last.
+    /// When an ingestion node was last seen alive.
     heard_owner: Option<Mono>,
-    /// Since this agent started.
+    /// Whether any peer has been seen since this agent started.
     heard_anybody: bool,
-    /// It has known a node of another machine.
+    /// Whether this node has ever seen a node on another machine.
     pub has_met: bool,
-    /// So many others speak to this node, and it cannot open what they say.
+    /// The number of peers whose gossip this node cannot decrypt.
     other_keys: usize,
-    /// At most so many did: those forget a node that they hear nothing of.
+    /// The highest value of `other_keys` so far. The current value drops because those peers eventually forget this
+    /// node.
     most_other_keys: usize,
 }
 
@@ -48,14 +52,15 @@ impl Probing {
         }
     }
 
-    /// Whether newcomers get streams here, or cameras readers, as far as can be told; `None`: nothing flows, and this node has just
-    /// started.
+    /// Whether new readers can get streams here or, on an ingestion node, whether the fleet can find its cameras.
+    /// Returns `None` if the node has just started and no data flows yet.
     ///
-    /// One that has lost all owners is cut off, alone or with its neighbours: they get nothing from it. One that never heard any
-    /// serves all the same after a while, or a power cut would leave everybody waiting.
+    /// A distribution node that has lost contact with all owners cannot serve. One that has never seen an owner serves
+    /// after a delay anyway, or clients would be locked out after a power cut.
     ///
-    /// An ingestion node serves alone, too, unless its key was changed, and not that of several others. (Of two nodes nobody knows
-    /// whose is wrong. The first node of a fleet knows no seed: whoever comes to it with another key has the wrong one.)
+    /// An ingestion node serves even when alone, unless its cluster key differs from that of several peers. With only
+    /// two nodes it is unknown whose key is wrong. The first node of a fleet has no seeds, and its key is always taken
+    /// to be right.
     pub fn finds_streams(&self, view: View<'_>) -> Option<bool> {
         let now = view.now.mono;
         match self.heard_owner {
@@ -70,7 +75,8 @@ impl Probing {
         }
     }
 
-    /// A machine that was set up anew has one wrong key for all its nodes, which hear each other.
+    /// Whether this machine appears to have the wrong cluster key. On a reinstalled machine, all nodes share the wrong
+    /// key and still see each other.
     fn has_a_key_of_its_own(&self, view: View<'_>) -> bool {
         let serves = view.role() == Role::Distribution && view.server.flows();
         view.settings.expected.elsewhere && !self.has_met && self.most_other_keys >= 2 && !serves
@@ -85,7 +91,7 @@ impl Probing {
         self.sent.get_or_insert(now);
     }
 
-    /// With the tick. A server that was just started again is tried on.
+    /// Starts or stops probing. Called on every tick. Probing continues across a restart of MediaMTX.
     pub fn look(&mut self, view: View<'_>) {
         let now = view.now.mono;
         self.hear(now, view.fleet);
@@ -113,7 +119,7 @@ fn flowing_at_owners(fleet: &Fleet) -> Vec<StreamName> {
         let streams = member.peer.streams.iter().filter(|stream| stream.is_delivered());
         streams.map(|stream| stream.name.clone()).take(TRIED).enumerate().collect::<Vec<_>>()
     };
-    // The first of each owner, then the second of each.
+    // Sort the first stream of every owner before the second stream of any.
     let mut ranked: Vec<(usize, StreamName)> = fleet.others_serving(Role::Ingestion).flat_map(flowing).collect();
     ranked.sort();
     ranked.into_iter().map(|(_, stream)| stream).take(TRIED).collect()

@@ -1,3 +1,4 @@
+//! Tests parsing, validation and hashing of the camera inventory.
 use super::*;
 
 const KEY: ClusterKey = ClusterKey::new([7; 32]);
@@ -8,7 +9,7 @@ fn parse(text: &str) -> Result<Inventory, ConfigErrors> {
 
 fn errors(text: &str) -> String {
     let errors = parse(text).map_or_else(|errors| errors, |inventory| inventory.problems);
-    assert!(!errors.is_empty(), "all is good");
+    assert!(!errors.is_empty(), "expected at least one error");
     errors.to_string()
 }
 
@@ -25,14 +26,14 @@ fn every_error_is_told_at_once_with_its_line_and_no_password() {
                 [[camera]]\nname = \"a//b\"\nurl = \"rtsp://10.0.0.1/s\"\npassword = \"hunter2\"\ntransport = \"quic\"\n";
     let said = errors(text);
     for expected in [
-        "cameras.toml:3: camera.url: holds credentials",
-        "cameras.toml:6: camera.url: is no camera's address",
-        "cameras.toml:7: camera.user: stands without password",
+        "cameras.toml:3: camera.url: contains credentials",
+        "cameras.toml:6: camera.url: is not a valid camera URL",
+        "cameras.toml:7: camera.user: is set without password",
         "cameras.toml:9: camera.name: \"all_others\" cannot be a path",
         "cameras.toml:11: camera.urll: is no known key; did you mean \"url\"?",
         "cameras.toml:12: camera.url: is missing",
         "cameras.toml:15: camera.name: \"a//b\" cannot be a path",
-        "cameras.toml:17: camera.password: stands without user",
+        "cameras.toml:17: camera.password: is set without user",
         "cameras.toml:18: camera.transport: \"quic\" is not known",
     ] {
         assert!(said.contains(expected), "no {expected:?} in:\n{said}");
@@ -51,9 +52,9 @@ fn a_wrong_entry_is_left_out_and_the_others_are_taken() {
     assert_eq!((taken(&urls), &urls.wrong, urls.has_nameless), (names(&["a", "b"]), &names(&["c"]), false));
     let keys = parse(&(entry("c", "colour = \"red\"\n") + &good)).unwrap();
     assert_eq!((taken(&keys), &keys.wrong), (names(&["a", "b"]), &names(&["c"])), "a key that is not known");
-    assert_eq!(urls.hash, keys.hash, "what is left out goes by its name only");
+    assert_eq!(urls.hash, keys.hash, "only the name of a skipped entry affects the hash");
     let mixed = urls.names().collect::<BTreeSet<_>>();
-    assert_eq!(mixed.len(), 3, "and by its name it is placed");
+    assert_eq!(mixed.len(), 3, "a skipped entry is still placed by its name");
     assert_ne!(urls.hash, parse(&good).unwrap().hash);
 
     let nameless = parse(&(good.clone() + "[[camera]]\nurl = \"rtsp://10.0.0.1/s\"\n")).unwrap();
@@ -65,7 +66,7 @@ fn a_wrong_entry_is_left_out_and_the_others_are_taken() {
 #[test]
 fn of_a_name_that_stands_twice_no_entry_is_taken_whichever_is_first_or_wrong() {
     let said = errors(&(camera("") + &camera("")));
-    let twice = "stands twice, and no entry of this name is taken; give every camera one of its own";
+    let twice = "is used more than once, so all entries with this name are skipped; give each camera a unique name";
     assert_eq!(said, format!("cameras.toml:5: camera.name: {twice}"));
     let (good, bad) = (camera(""), camera("transport = \"quic\"\n"));
     for text in [good.clone() + &bad, bad + &good, good.repeat(3)] {
@@ -80,7 +81,7 @@ fn a_text_that_is_no_list_of_cameras_is_refused_as_a_whole() {
         let text = camera("").replace("[[camera]]", "[[other]]") + text;
         assert!(parse(&text).is_err(), "{text}");
     }
-    assert!(parse(&(camera("") + "[[camera\n")).is_err(), "cut short");
+    assert!(parse(&(camera("") + "[[camera\n")).is_err(), "a truncated file is rejected");
 }
 
 #[test]
@@ -92,7 +93,7 @@ fn a_password_is_in_the_source_and_nowhere_else() {
     assert!(!format!("{inventory:?}").contains("p@ss") && !format!("{inventory:?}").contains("p%40"));
 }
 
-/// What Go's `net/url`, which MediaMTX reads a source with, makes of the part before the host.
+/// Decodes the user and password of a source URL as MediaMTX does with Go's `net/url`.
 fn told(source: &str) -> (String, String) {
     let decoded = |text: &str| {
         let text = text.replace("$MTX_QUERY", "");
@@ -150,27 +151,27 @@ fn a_camera_without_percent_signs_keeps_its_hash_and_so_its_connection() {
     let inventory = with_credentials("viewer", "p@ss/w$rd");
     let camera = inventory.cameras.values().next().unwrap();
     assert_eq!(camera.source(), "rtsp://viewer:p%40ss%2Fw$rd@10.0.0.1:554/s");
-    assert_eq!(inventory.hash, "69aabb4a3189df70", "as agents have it that encoded no percent signs");
+    assert_eq!(inventory.hash, "69aabb4a3189df70", "the hash matches that of older agents, which did not encode percent signs");
 }
 
 #[test]
 fn a_name_that_mediamtx_refuses_is_refused_with_the_reason() {
     let said = |name: &str| errors(&camera("").replace("cam1", name));
     for (name, why) in [
-        ("gate~2", "holds a ~"),
-        ("~gate", "is an expression"),
+        ("gate~2", "contains ~"),
+        ("~gate", "is a regular expression"),
         ("/gate", "begins or ends with a slash"),
         ("gate/", "begins or ends with a slash"),
         ("yard//gate", "two slashes in a row"),
-        ("yard/../gate", "a part of it is . or .."),
-        (".", "a part of it is . or .."),
-        ("all", "stands for every path"),
+        ("yard/../gate", "contains a . or .. segment"),
+        (".", "contains a . or .. segment"),
+        ("all", "match every path"),
         ("a b", "is not valid"),
     ] {
         assert!(said(name).contains(why), "{name}: {}", said(name));
     }
     let tilde = parse(&camera("").replace("cam1", "gate~2")).unwrap();
-    assert_eq!((tilde.wrong.len(), tilde.has_nameless), (1, false), "by its name it is placed, as ever");
+    assert_eq!((tilde.wrong.len(), tilde.has_nameless), (1, false), "the entry is still placed by its name");
 }
 
 #[test]
@@ -232,8 +233,8 @@ fn the_hash_in_redis_has_the_same_keys_and_errors() {
     assert_eq!((mixed.cameras.len(), mixed.wrong.len(), mixed.has_nameless), (1, 2, true));
     let said = mixed.problems.to_string();
     assert_eq!(said.lines().count(), 4, "{said}");
-    assert!(said.contains("camera \"cam2\": is no JSON object") && said.contains("camera \"cam3\": url: is a number"));
-    assert!(fields(&[]).is_err(), "an emptied Redis is no empty inventory");
+    assert!(said.contains("camera \"cam2\": is not a JSON object") && said.contains("camera \"cam3\": url: is a number"));
+    assert!(fields(&[]).is_err(), "an empty hash is not accepted as an empty inventory");
 }
 
 #[test]
@@ -245,7 +246,7 @@ fn what_is_too_much_for_a_file_is_too_much_in_redis() {
     assert_eq!(of(2, 1), Ok(2));
     for (count, length) in [(MOST_CAMERAS + 1, 0), (2, LONGEST_INVENTORY / 2)] {
         let errors = of(count, length).unwrap_err().to_string();
-        assert!(errors.contains("20000 cameras and 16 MiB are the most"), "{errors}");
+        assert!(errors.contains("the maximum is 20000 cameras and 16 MiB"), "{errors}");
     }
 }
 

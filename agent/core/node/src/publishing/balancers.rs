@@ -1,4 +1,6 @@
-//! What load balancers are told, and which of them have heard it.
+//! Decides which backend state the agent-check reports, and tracks which load balancers poll it. A drain uses this to
+//! confirm that every load balancer has seen `drain`, and the health summary to report load balancers that have stopped
+//! polling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,28 +13,30 @@ use crate::View;
 use crate::effect::BalancerWord;
 use crate::health::Health;
 
-/// A balancer that has not polled for so long, while another does, is gone.
+/// A poller is dropped if it has not polled for this long while another load balancer has.
 const POLLER_GONE: Duration = Duration::from_secs(30);
-/// A MediaMTX that is away for less is not taken out: a look that timed out once is no reason.
+/// How long MediaMTX must be down before the node reports `down`. A single timed-out sample is not enough.
 const ILL_FOR: Duration = Duration::from_secs(3);
-/// One that asked and is silent for so long has stopped asking: each asks every second or two.
+/// A poller that has been silent for this long has stopped. Load balancers poll every second or two.
 pub const SILENT_FOR: Duration = Duration::from_secs(10);
-/// Who asked so often in a row is a balancer. Somebody may try the port once, or look at it every minute.
+/// The number of consecutive polls that identify a load balancer, as opposed to a manual test or a monitoring probe.
 pub const ASKS: u32 = 3;
-/// Who asked for so long is part of the fleet, and no trial.
+/// A load balancer that has polled for this long is treated as permanent rather than as a test.
 const FOR_GOOD: Duration = Duration::from_secs(60);
-/// Who replaces a balancer leaves the old one on until clients have found the new one: some minutes. Two that asked side by side for
-/// longer are both to be there.
+/// The maximum overlap between an old load balancer and its replacement. If both poll for longer than this, both are
+/// expected to stay.
 const REPLACED_WITHIN: Duration = Duration::from_secs(600);
-/// One that is silent beside others is missed for as long as it had asked, and for a day at most: perhaps it was taken away.
+/// The maximum time for which a silent load balancer is reported while others still poll, since it may have been
+/// removed. It is never reported for longer than it had been polling.
 const MISSED_FOR: Duration = Duration::from_secs(86_400);
-/// Names of balancers that are remembered: whoever connects names itself. A load balancer has one for each backend.
+/// The maximum number of poller names to remember, because clients choose their own names. A load balancer uses one
+/// name per backend.
 const NAMES: usize = 64;
 
-/// Who connected to the port of the agent-check.
+/// A client that has connected to the agent-check port.
 #[derive(Debug, Clone, Copy)]
 struct Poller {
-    /// First, in this row of asks.
+    /// When the current run of polls began.
     since: Mono,
     last: Mono,
     in_a_row: u32,
@@ -58,25 +62,27 @@ impl Poller {
         now.since(self.last) < SILENT_FOR
     }
 
-    /// A balancer that is silent is missed for as long as it had asked; after a minute of that, until it asks again.
+    /// Whether this load balancer should be polling. One that polled for under a minute is expected only for as long
+    /// again. One that polled for longer is expected indefinitely.
     fn is_expected(&self, now: Mono) -> bool {
         let had_asked = self.last.since(self.since);
         self.is_balancer() && (self.asks(now) || had_asked >= FOR_GOOD || now.since(self.last) <= had_asked)
     }
 
-    /// The same while others ask.
+    /// Whether this load balancer should be reported as missing while other load balancers still poll.
     fn is_missed(&self, now: Mono) -> bool {
         let had_asked = self.last.since(self.since);
         !self.asks(now) && had_asked >= FOR_GOOD && now.since(self.last) <= had_asked.min(MISSED_FOR)
     }
 }
 
-/// A balancer's own name, which begins those of its pollers: `lb-1/distribution_rtsp/dist-1`.
+/// Returns the load balancer's name, which is the first part of a poller name such as `lb-1/distribution_rtsp/dist-1`.
 fn balancer(poller: &str) -> &str {
     poller.split('/').next().unwrap_or_default()
 }
 
-/// One that is known by an IPv6 address is named with `~` for each colon, which no name in an order may have.
+/// Whether `poller` belongs to the load balancer called `name`. In an IPv6 address, `~` replaces each colon, because
+/// names in requests cannot contain colons.
 fn is_named(poller: &str, name: &str) -> bool {
     balancer(poller).replace(':', "~") == name
 }
@@ -84,15 +90,15 @@ fn is_named(poller: &str, name: &str) -> bool {
 #[derive(Debug, Default)]
 pub struct Balancers {
     pollers: BTreeMap<String, Poller>,
-    /// By their own names: after a reload a balancer may have other pollers.
+    /// The same history keyed by load balancer name, because poller names can change when a load balancer reloads.
     balancers: BTreeMap<String, Poller>,
     pub since_told: BTreeMap<String, Polls>,
-    /// Of the node, when it was followed last.
+    /// The node's state at the last call to `follow`.
     state: Option<NodeState>,
 }
 
 impl Balancers {
-    /// Somebody asked and was answered `word`.
+    /// Records that `poller_name` polled and received `state`.
     pub fn polled(&mut self, now: Mono, who: String, word: BalancerWord) {
         let by_balancer = self.pollers.get(&who).is_some_and(Poller::is_balancer);
         self.pollers.retain(|name, poller| {
@@ -118,32 +124,33 @@ impl Balancers {
         }
     }
 
-    /// Whether one of this name is missed, or would be if nobody else asked.
+    /// Whether a load balancer with this name is known and has stopped polling.
     pub fn misses(&self, now: Mono, name: &str) -> bool {
         let is_silent = |(who, poller): (&String, &Poller)| is_named(who, name) && !poller.asks(now);
         self.pollers.iter().chain(&self.balancers).any(is_silent)
     }
 
-    /// It was taken away for good.
+    /// Forgets a load balancer that has been removed permanently.
     pub fn forget(&mut self, now: Mono, name: &str) {
         let stays = |who: &String, poller: &mut Poller| !is_named(who, name) || poller.asks(now);
         self.pollers.retain(stays);
         self.balancers.retain(stays);
     }
 
-    /// What was heard before the node left service does not count.
+    /// Tracks the node's state. Polls counted before a drain starts are discarded.
     pub fn follow(&mut self, state: NodeState) {
         if self.state.replace(state) != Some(state) && state == NodeState::Draining {
             self.since_told.clear();
         }
     }
 
-    /// How many ask now.
+    /// Returns the number of load balancer pollers that are currently polling.
     pub fn asking(&self, now: Mono) -> u32 {
         self.pollers.values().filter(|poller| poller.is_balancer() && poller.asks(now)).count() as u32
     }
 
-    /// Those that are expected, or have asked before, and do not ask a node that is in service.
+    /// Returns the configured or previously seen load balancers that are not polling. Returns nothing unless the node
+    /// is in service.
     pub fn missing(&self, view: View<'_>) -> Vec<String> {
         let now = view.now.mono;
         if view.state != NodeState::Active {
@@ -155,7 +162,7 @@ impl Balancers {
             return expected.iter().filter(|who| !asks(who)).cloned().collect();
         }
         if self.asking(now) > 0 {
-            // One that came later and stayed took its place.
+            // A load balancer is not missing if a newer one has replaced it.
             let successor = |one: &Poller| {
                 let is_new =
                     |new: &Poller| new.since >= one.since + FOR_GOOD && new.since + REPLACED_WITHIN >= one.last;
@@ -168,14 +175,16 @@ impl Balancers {
         silent.map(|(who, _)| balancer(who).to_owned()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Those that a drain waits for. Who asked just now for the first time may be a balancer, and counts for as long as that lasts.
+    /// Returns the pollers that a drain must wait for. A client that has only just started to poll is included, because
+    /// it may be a load balancer.
     pub fn known(&self, now: Mono) -> BTreeSet<String> {
         let counts = |poller: &Poller| poller.asks(now) || poller.is_expected(now);
         self.pollers.iter().filter(|(_, poller)| counts(poller)).map(|(who, _)| who.clone()).collect()
     }
 
-    /// `None` before the first look at MediaMTX, and while it is not known whether any stream is to be had: an agent that was started
-    /// again changes nothing. Who is to hear `ready` in the place of `up`, [`super::ready_heard`] knows.
+    /// Returns the state to report to load balancers. Returns `None` before the first MediaMTX sample, and while it is
+    /// unknown whether streams can be found, so that an agent restart changes nothing. [`super::ready_tracker`] decides
+    /// when to send `ready` instead of `up`.
     pub fn word(view: View<'_>, health: &Health) -> Option<BalancerWord> {
         if view.state != NodeState::Active {
             return Some(BalancerWord::Drain);
@@ -183,7 +192,8 @@ impl Balancers {
         if view.server.health == ServerHealth::Unknown {
             return None;
         }
-        // One that joins would refuse whoever is sent to it. One that has only lost its state folder keeps its streams.
+        // A joining node has no fleet settings yet and would refuse clients. A node that only lost its state directory
+        // keeps its streams.
         if view.fleet.me().peer.settings.as_ref().is_some_and(|settings| settings.waits) {
             return view.server.streams.is_empty().then_some(BalancerWord::Down);
         }
@@ -199,9 +209,9 @@ impl Balancers {
     }
 }
 
-/// Its MediaMTX answers agents oddly, and so do as many others as do not, or more: a password that was changed on most of
-/// them, say. If each said `down`, few would serve all, or nobody, beside servers that are well; balancers try their
-/// RTSP ports themselves.
+/// Whether this node and at least half of its role get unexpected API responses, for example after a password change.
+/// Reporting `down` on all of them would overload the rest although the servers work. Load balancers check the RTSP
+/// ports themselves.
 fn is_unseen_as_most_are(view: View<'_>) -> bool {
     let is_odd = |member: &&Member| {
         let server = member.peer.load.as_ref().map(|load| &load.server);
@@ -211,8 +221,8 @@ fn is_unseen_as_most_are(view: View<'_>) -> bool {
     matches!(view.server.health, ServerHealth::Odd(_)) && view.fleet.others_serving(view.role()).count() <= odd
 }
 
-/// Hashed backends (distribution) move streams at each change of weight, so there it is all or nothing; by spare
-/// capacity, in tenths, where the algorithm is leastconn (ingestion).
+/// Returns the node's weight in percent. Distribution backends are hashed and would move streams at every change, so
+/// their weight is fixed. Ingestion backends use `leastconn`, and are weighted by spare capacity in steps of 10 %.
 fn weight(view: View<'_>) -> u8 {
     match (view.role(), view.server.traffic.inbound()) {
         (Role::Distribution, _) | (_, None) => 100,
@@ -234,14 +244,14 @@ mod tests {
         let at = |ms| Mono(Duration::from_millis(ms));
         balancers.polled(at(0), "lb-1".into(), BalancerWord::Drain);
         for n in 0..100_000 {
-            balancers.polled(at(n), format!("stranger-{n}"), BalancerWord::Drain);
+            balancers.polled(at(n), format!("client-{n}"), BalancerWord::Drain);
             if n % 1_000 == 0 {
                 balancers.polled(at(n), "lb-1".into(), BalancerWord::Drain);
             }
         }
         assert!(balancers.known(at(100_000)).len() <= NAMES && balancers.since_told.len() <= NAMES);
         assert_eq!(balancers.since_told.get("lb-1").map(|polls| polls.count), Some(101));
-        assert_eq!(balancers.asking(at(100_000)), 1, "who came once is no balancer");
+        assert_eq!(balancers.asking(at(100_000)), 1, "a client that polled once is not a load balancer");
     }
 
     #[test]
@@ -258,9 +268,9 @@ mod tests {
     fn who_tries_the_port_is_no_balancer_and_is_waited_for_and_missed_by_nobody() {
         let mut balancers = Balancers::default();
         let at = |seconds| Mono(Duration::from_secs(seconds));
-        // Once a minute, and two times by hand.
+        // A monitor polls once a minute, and an operator tests the port twice.
         for second in [0, 60, 120, 180, 182] {
-            balancers.polled(at(second), "somebody".into(), BalancerWord::Ready { weight: 100 });
+            balancers.polled(at(second), "monitor".into(), BalancerWord::Ready { weight: 100 });
             assert_eq!(balancers.asking(at(second)), 0, "at {second} s");
         }
         assert!(balancers.known(at(192)).is_empty());
@@ -268,9 +278,9 @@ mod tests {
             balancers.polled(at(second), "lb-1".into(), BalancerWord::Ready { weight: 100 });
         }
         assert_eq!(balancers.asking(at(230)), 1);
-        // One that somebody tries beside a balancer that is silent takes nothing from it.
-        balancers.polled(at(245), "somebody".into(), BalancerWord::Ready { weight: 100 });
+        // A test connection does not displace a load balancer that has gone silent.
+        balancers.polled(at(245), "monitor".into(), BalancerWord::Ready { weight: 100 });
         let expected = |second| balancers.pollers.values().filter(|poller| poller.is_expected(at(second))).count();
-        assert_eq!((expected(245), expected(258), expected(259)), (1, 1, 0), "for as long as it had asked");
+        assert_eq!((expected(245), expected(258), expected(259)), (1, 1, 0), "it is expected for as long as it had polled");
     }
 }

@@ -1,7 +1,8 @@
-//! What other nodes ask of this one by gossip: to warm streams of a draining node, and to tell workers of its drain.
+//! Reacts to other nodes' drains: opens their streams in advance and notifies their workers.
 //!
-//! Every agent turns a peer's drain report into the same notices that the draining node announces through Redis, for
-//! its own event stream. So a worker that listens to any live agent hears of every drain, also while Redis is away.
+//! Every agent turns a peer's gossiped drain report into the same notices that the draining node publishes through
+//! Redis, and sends them on its own event stream. A worker that is subscribed to any live agent therefore learns of
+//! every drain, even while Redis is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ use mtxfleet_wire::{
 use crate::View;
 use crate::outbox::Outbox;
 
-/// What was passed on of each drain that other nodes are in, and of each hand-over of cameras.
+/// The notices already forwarded for each peer's drain or camera handover.
 #[derive(Debug, Default)]
 pub struct Neighbours {
     drains: BTreeMap<NodeId, Passed>,
@@ -30,18 +31,18 @@ struct Passed {
 }
 
 impl Passed {
-    /// Goes on with what is known of this drain; another one of the node's begins anew.
+    /// Returns `known` if it belongs to this drain, and otherwise an empty state.
     fn of(report: &DrainReport, known: Option<Self>) -> Self {
         let new = || Self { drain: report.id.clone(), noticed: BTreeSet::new(), ordered: BTreeSet::new() };
         known.filter(|known| known.drain == report.id).unwrap_or_else(new)
     }
 
-    /// What has not been passed on of it yet.
+    /// Forwards the notices and move commands that have not been forwarded yet.
     fn pass_on(&mut self, report: &DrainReport, legs: Vec<LegNotice>, node: &NodeId, out: &mut Outbox) {
-        // Who bridges a change of owner has been told of it.
+        // A worker that is bridging a change of owner has already been notified.
         let news = legs.iter().filter(|leg| leg.reason != MoveReason::OwnerChanged);
         let fresh: Vec<LegNotice> = news.filter(|leg| self.noticed.insert(leg.leg.clone())).cloned().collect();
-        // Who could not move is ordered once more, some time later.
+        // Forget legs that are no longer moving, so that a retry of a failed move is forwarded again.
         self.ordered.retain(|leg| report.moving.contains(leg));
         let moving = legs.into_iter().filter(|leg| report.moving.contains(&leg.leg));
         let moving: Vec<LegNotice> = moving.filter(|leg| self.ordered.insert(leg.leg.clone())).collect();
@@ -58,7 +59,7 @@ impl Passed {
 }
 
 impl Neighbours {
-    /// To those who listen to this agent.
+    /// Forwards all peers' drain events to this agent's subscribers.
     pub fn pass_on_all(&mut self, view: View<'_>, out: &mut Outbox) {
         self.pass_on_cancellations(view, out);
         self.pass_on_drains(view, out);
@@ -75,8 +76,8 @@ impl Neighbours {
         }
     }
 
-    /// Cameras that change hands while their node stays in service. When its report goes, or it dies, nobody will be
-    /// told any more.
+    /// Forwards the events of camera handovers by nodes that stay in service. A handover ends when its report
+    /// disappears or its node dies.
     fn pass_on_camera_moves(&mut self, view: View<'_>, out: &mut Outbox) {
         let alive = view.fleet.others().filter(|member| member.liveness != Liveness::Dead);
         let mut before = std::mem::take(&mut self.camera_moves);
@@ -87,7 +88,7 @@ impl Neighbours {
                 out.echo(node.clone(), EventKind::CamerasHandedOver { hand_over: other.drain.clone(), record: None });
             }
             let mut legs = legs_of(view, node, report);
-            // It has other cameras, which stay.
+            // The node's other cameras are not moving.
             legs.retain(|leg| report.streams.contains_key(&leg.stream));
             let mut passed = Passed::of(report, known);
             passed.pass_on(report, legs, node, out);
@@ -98,8 +99,8 @@ impl Neighbours {
         }
     }
 
-    /// A drain whose report went and whose node is in service was cancelled, or its node was brought back: workers may go there
-    /// again. The two are two gossip keys, so the report may go a moment before the node says that it is back.
+    /// Announces a cancellation when a peer's drain report is gone and the peer is in service, so that workers may use
+    /// it again. The report and the state are separate gossip keys, so the report may disappear first.
     fn pass_on_cancellations(&mut self, view: View<'_>, out: &mut Outbox) {
         self.drains.retain(|node, passed| {
             let Some(Member { peer, .. }) = view.fleet.get(node) else { return false };
@@ -113,12 +114,13 @@ impl Neighbours {
     }
 }
 
-/// Streams that this node opens for a draining one: those for which it is first choice. `probed`: those that it tries.
+/// Returns the streams to keep open: those for which a draining node has chosen this node first, plus the `probed`
+/// streams.
 pub fn wanted_warm(view: View<'_>, probed: &[StreamName]) -> Vec<StreamName> {
     if view.state != NodeState::Active {
         return Vec::new();
     }
-    // Who died in its drain hands nothing over any more.
+    // A node that died during its drain no longer hands anything over.
     let alive = view.fleet.others().filter(|member| member.liveness != Liveness::Dead);
     let reports = alive.flat_map(|member| member.peer.drain.iter().chain(&member.peer.moves));
     let mine = reports.flat_map(|report| {
@@ -130,7 +132,7 @@ pub fn wanted_warm(view: View<'_>, probed: &[StreamName]) -> Vec<StreamName> {
     mine.into_iter().collect()
 }
 
-/// One node says what all see, so that it is said once.
+/// Announces that peers have become suspect or dead. Only one node does this, so that each change is announced once.
 pub fn say_changes(view: View<'_>, changes: Vec<Change>, out: &mut Outbox) {
     if !view.fleet.speaks_for_the_dead() {
         return;
@@ -142,7 +144,7 @@ pub fn say_changes(view: View<'_>, changes: Vec<Change>, out: &mut Outbox) {
                 let load = view.fleet.get(&node).and_then(|member| member.peer.load.as_ref());
                 let from = load.map_or(NodeState::Active, |load| load.state);
                 if from != NodeState::Offline {
-                    let why = "not heard of for long".to_owned();
+                    let why = "the node stopped responding".to_owned();
                     out.announce_of(node, EventKind::NodeStateChanged { from, to: NodeState::Offline, why });
                 }
             }
@@ -150,8 +152,8 @@ pub fn say_changes(view: View<'_>, changes: Vec<Change>, out: &mut Outbox) {
     }
 }
 
-/// The legs that a drain is about: those at its node, and where that is an ingestion node, those that read the streams it names
-/// anywhere else.
+/// Returns the legs that a drain affects. These are the legs on the draining node and, for an ingestion node, the legs
+/// that read its streams on other nodes.
 fn legs_of(view: View<'_>, node: &NodeId, report: &DrainReport) -> Vec<LegNotice> {
     let Some(member) = view.fleet.get(node) else { return Vec::new() };
     let leaves = |stream: &StreamName| match report.pushed.contains(stream) {

@@ -1,4 +1,5 @@
-//! What the registry is to have of this node, and of the dead that it speaks for.
+//! Builds the records that this node writes to the registry: its own node, streams and legs, and any dead peers that it
+//! reports for.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use mtxfleet_wire::{
 use crate::View;
 use crate::effect::Projection;
 
-/// Streams owned here, as they were told last.
+/// The cached registry records of the streams that this node owns.
 #[derive(Debug)]
 pub struct Records {
     of: Arc<[StreamReport]>,
@@ -18,7 +19,7 @@ pub struct Records {
     records: Arc<[StreamRecord]>,
 }
 
-/// `speaks`: for the dead.
+/// Builds the projection. If `reports_dead` is set, it includes records for dead peers.
 pub fn make(view: View<'_>, said: &mut Option<Records>, speaks: bool) -> Projection {
     let me = &view.settings.id;
     let legs = view.server.readers.legs.iter().map(|leg| LegRecord {
@@ -29,8 +30,8 @@ pub fn make(view: View<'_>, said: &mut Option<Records>, speaks: bool) -> Project
     });
     let dead = view.fleet.others().filter(|member| speaks && member.liveness == Liveness::Dead);
     Projection {
-        // A record without facts or load is of a peer that said nothing; this node has both.
-        node: record(view.fleet.me(), view.now.wall).expect("a node knows itself"),
+        // Only a peer that has not reported yet can lack facts or load.
+        node: record(view.fleet.me(), view.now.wall).expect("this node's own record has facts and load"),
         streams: streams(view, said),
         legs: legs.collect(),
         offline: dead.filter_map(record_of_the_dead).collect(),
@@ -42,16 +43,16 @@ fn record(member: &Member, updated: UnixMillis) -> Option<NodeRecord> {
     Some(NodeRecord { schema: SCHEMA, node: member.peer.node.clone(), state: load.state, facts, load, updated })
 }
 
-/// As it stays, so that it is written once.
+/// Builds a dead peer's record. Its timestamp is fixed, so that the record is written only once.
 fn record_of_the_dead(member: &Member) -> Option<NodeRecord> {
     let record = record(member, member.peer.load.as_ref()?.sampled)?;
     let load = LoadReport { state: NodeState::Offline, ..record.load };
     Some(NodeRecord { state: NodeState::Offline, load, ..record })
 }
 
-/// Made anew only when one of them has changed.
+/// Returns the records of the owned streams, rebuilding them only after a change.
 fn streams(view: View<'_>, said: &mut Option<Records>) -> Arc<[StreamRecord]> {
-    // Nobody pulls from a node that is out of service, whatever its MediaMTX still has.
+    // A drained node must not be listed as an owner, even if its MediaMTX still has the stream.
     let (in_service, of) = (view.state != NodeState::Offline, &view.server.streams);
     if let Some(said) = said.as_ref().filter(|said| said.in_service == in_service && Arc::ptr_eq(&said.of, of)) {
         return Arc::clone(&said.records);

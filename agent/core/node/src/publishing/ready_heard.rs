@@ -1,19 +1,22 @@
-//! Which load balancers have heard that this node is back.
+//! Tracks which load balancers have been sent `ready` since this node returned to service.
 //!
-//! HAProxy leaves a drain by `ready` alone, and `ready` ends an operator's own drain, too. So each of them hears it after it has heard
-//! `drain`, and when it is new here, but not for good. One that was cut off while the node came back hears it once it asks.
+//! Only `ready` ends HAProxy's drain state, but it also ends a drain that an operator set in HAProxy. It is therefore
+//! sent for a limited time, to load balancers that are new or last received `drain`. A load balancer that was
+//! unreachable when the node returned receives it when it next polls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::effect::BalancerWord;
 
-/// Each hears it so often: an answer may be lost on its way, and several backends may have one name, of which some ask seldom.
+/// How many times each poller receives `ready`. A response may be lost, and several backends that poll at different
+/// rates may share a name.
 const TIMES: u8 = 24;
 
-/// Names that are remembered: whoever connects names itself. A load balancer has one for each backend.
+/// The maximum number of poller names to remember, because clients choose their own names. A load balancer uses one
+/// name per backend.
 const NAMES: usize = 64;
 
-/// By the name of who asks.
+/// The number of `ready` responses sent to each poller.
 #[derive(Debug, Default)]
 pub struct ReadyHeard {
     known: BTreeMap<String, ReadyCount>,
@@ -22,25 +25,25 @@ pub struct ReadyHeard {
 
 #[derive(Debug, Default)]
 struct ReadyCount {
-    /// How often it was told `ready` since it heard `drain`.
+    /// How many times the poller has received `ready` since its last `drain`.
     told: u8,
-    /// Which ask its last one was.
+    /// The sequence number of the poller's last poll, for least-recently-used eviction.
     asked: u64,
 }
 
 impl ReadyHeard {
-    /// `by`: as [`Self::by`] said when the agent ended.
+    /// Restores the state that [`Self::completed`] returned before the agent stopped.
     pub fn before(by: BTreeSet<String>) -> Self {
         let known = by.into_iter().take(NAMES).map(|who| (who, ReadyCount { told: TIMES, asked: 0 }));
         Self { known: known.collect(), asks: 0 }
     }
 
-    /// Those that need not hear it any more. A restart of the agent changes nothing about that.
+    /// Returns the pollers that no longer need `ready`. The agent saves this across restarts.
     pub fn by(&self) -> BTreeSet<String> {
         self.known.iter().filter(|(_, known)| known.told == TIMES).map(|(who, _)| who.clone()).collect()
     }
 
-    /// What `who` is answered while `word` is to be said.
+    /// Returns the response for `poller` while the node's state is `state`.
     pub fn answer(&mut self, who: &str, word: BalancerWord) -> BalancerWord {
         self.asks += 1;
         if self.known.len() >= NAMES && !self.known.contains_key(who) {
@@ -69,7 +72,7 @@ mod tests {
     const READY: BalancerWord = BalancerWord::Ready { weight: 70 };
     const BACK: [BalancerWord; 2] = [READY, UP];
 
-    /// Each word once, however often it came in a row.
+    /// Polls repeatedly and returns the responses without consecutive duplicates.
     fn hears(ready: &mut ReadyHeard, who: &str, word: BalancerWord) -> Vec<BalancerWord> {
         let mut heard: Vec<BalancerWord> = (0..=TIMES).map(|_| ready.answer(who, word)).collect();
         heard.dedup();
@@ -80,18 +83,18 @@ mod tests {
     fn each_balancer_hears_ready_after_a_drain_however_late_it_asks_and_then_an_operators_drain_lasts() {
         let mut ready = ReadyHeard::default();
         for who in ["lb-1", "lb-2"] {
-            assert_eq!(hears(&mut ready, who, UP), BACK, "new here");
+            assert_eq!(hears(&mut ready, who, UP), BACK, "the load balancer is new");
             assert_eq!(hears(&mut ready, who, BalancerWord::Drain), [BalancerWord::Drain]);
         }
-        assert_eq!(hears(&mut ready, "lb-1", BalancerWord::Down), [BalancerWord::Down], "it is back, and ill");
+        assert_eq!(hears(&mut ready, "lb-1", BalancerWord::Down), [BalancerWord::Down], "the node is back in service but unhealthy");
         assert_eq!(hears(&mut ready, "lb-1", UP), BACK);
         assert_eq!(hears(&mut ready, "lb-1", BalancerWord::Down), [BalancerWord::Down]);
         assert_eq!(hears(&mut ready, "lb-1", UP), [UP], "`up` ends a `down`");
         assert_eq!(ready.by(), BTreeSet::from(["lb-1".to_owned()]));
 
         let mut again = ReadyHeard::before(ready.by());
-        assert_eq!(hears(&mut again, "lb-1", UP), [UP], "a restart brings nobody back");
-        assert_eq!(hears(&mut again, "lb-2", UP), BACK, "it was cut off all the time");
+        assert_eq!(hears(&mut again, "lb-1", UP), [UP], "an agent restart does not send `ready` again");
+        assert_eq!(hears(&mut again, "lb-2", UP), BACK, "lb-2 has not polled since the drain");
     }
 
     #[test]
@@ -99,7 +102,7 @@ mod tests {
         let mut ready = ReadyHeard::default();
         hears(&mut ready, "lb-1", UP);
         for stranger in 0..10_000 {
-            ready.answer(&format!("stranger-{stranger}"), UP);
+            ready.answer(&format!("client-{stranger}"), UP);
             if stranger % 50 == 0 {
                 assert_eq!(ready.answer("lb-1", UP), UP);
             }

@@ -1,5 +1,5 @@
-//! What this node says of itself: one record, as the others hear it, and as its own parts read it among theirs. What it says as an
-//! orchestrator is not in it: terms, plan, decisions and controls are in `sizing`.
+//! Builds this node's own gossip record. Peers receive the same record that the node's components read from the fleet
+//! view. The orchestrator's terms, plan, decisions and controls are kept separately, in `sizing`.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use mtxfleet_wire::{LoadReport, NodeState, NodeTls, Rtsps, UnixMillis};
 use crate::{Node, Now};
 
 impl Node {
-    /// Once for each event, when that was taken in. What changes afterwards is noted by the functions below.
+    /// Refreshes the whole record. Called once per event, after the event is dispatched. The functions below apply
+    /// later changes.
     pub fn note_me(&mut self, now: Now) {
         let (load, tls) = (self.load(now), self.tls());
         let me = self.fleet.me_mut();
@@ -50,7 +51,8 @@ impl Node {
         let is_known = server.looked.is_some();
         let age = server.looked.map(|looked| now.mono.since(looked)).unwrap_or_default();
         let (state, protected, declines, leaves) = self.standing(now);
-        // A MediaMTX that asks the agent who may come in does not say it itself.
+        // If MediaMTX delegates authentication to the agent, only `[access]` shows whether anonymous publishing is
+        // allowed.
         let by_access = settings.expected.open.filter(|open| open.publish);
         LoadReport {
             state,
@@ -86,11 +88,12 @@ impl Node {
         }
     }
 
-    /// What MediaMTX is seen to do. RTSP has its plain port, too: so others leave TLS as soon as the setting does.
+    /// Returns the TLS endpoints that MediaMTX is seen to serve. RTSPS is withdrawn as soon as TLS is disabled in the
+    /// configuration, since the plain RTSP port is open too.
     fn tls(&self) -> NodeTls {
         let (facts, file) = (&self.settings.facts, &self.server.own_file);
         let port = |address: &str| address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-        // As others reach the plain port.
+        // Apply the same offset to the RTSPS port as between the advertised and the local RTSP port.
         let shift =
             port(&facts.rtsp).zip(port(&self.settings.own_rtsp)).map_or(0, |(far, near)| far.wrapping_sub(near));
         let rtsps = file.rtsps.clone().filter(|_| facts.tls.agent.is_some() || file.tls_only_at.is_some());
@@ -99,7 +102,8 @@ impl Node {
         if tls.is_none() { NodeTls::default() } else { tls }
     }
 
-    /// Its state, whether it is protected, why it declines plans, and whether it leaves once another is there.
+    /// Returns the node's state, whether it is protected, why it declines plans, and whether it is waiting for a
+    /// replacement.
     fn standing(&self, now: Now) -> (NodeState, bool, Option<String>, bool) {
         let drain = &self.drain;
         let is_kept = drain.state == NodeState::Offline && drain.keeps_machine();
@@ -108,7 +112,8 @@ impl Node {
         (drain.state, is_protected, drain.declines().map(str::to_owned), leaves)
     }
 
-    /// What another node has by now is counted there.
+    /// Returns the number of cameras that count as this node's load. Cameras that another node has taken over count
+    /// there.
     fn carried_cameras(&self) -> Option<u32> {
         let server = &self.server;
         server.looked.map(|_| server.carried.cameras + self.cameras.awaited(&self.settings.id))

@@ -1,4 +1,4 @@
-//! What this node shows: the bodies of the HTTP API.
+//! Read-only accessors on `Node`. They build the response bodies of the HTTP API and the values for metrics.
 
 use std::sync::Arc;
 
@@ -20,64 +20,65 @@ impl Node {
         &self.settings.id
     }
 
-    /// As of the last turn.
+    /// Returns this node's record as of the last event.
     pub fn member_view(&self) -> MemberView {
         self.fleet.me().view()
     }
 
-    /// All members, this node among them, in order of their ids.
+    /// Returns all members, including this node, sorted by ID.
     pub fn fleet_view(&self, now: Now, cluster: &str) -> FleetView {
         let members = self.fleet.everyone().map(Member::view).collect();
         FleetView { cluster: cluster.to_owned(), seen_by: self.settings.id.clone(), at: now.wall, members }
     }
 
-    /// Whether all is well, and if not, what helps.
+    /// Returns the fleet's health summary, with each problem and its remedy.
     pub fn health_view(&self, now: Now, cluster: &str) -> HealthView {
         self.verdict.view(self.view(now), cluster)
     }
 
-    /// All streams of all members, by member.
+    /// Returns the streams of each member that is not dead.
     pub fn streams_by_node(&self) -> Vec<(NodeId, Arc<[StreamReport]>)> {
         let alive = self.fleet.everyone().filter(|member| member.liveness != Liveness::Dead);
         alive.map(|member| (member.peer.node.clone(), Arc::clone(&member.peer.streams))).collect()
     }
 
-    /// The drain under way, or the last one since the agent started.
+    /// Returns the current drain, or else the last drain since the agent started.
     pub fn drain_view(&self, now: Mono) -> Option<DrainView> {
         self.drain.view(now)
     }
 
-    /// What all drains since the agent started came to.
+    /// Returns the totals of all drains since the agent started.
     pub const fn drain_totals(&self) -> Totals {
         self.drain.totals
     }
 
-    /// Both orchestrators as this node sees them.
+    /// Returns this node's view of both roles' orchestrators.
     pub fn orchestrator_views(&self, now: Now) -> Vec<OrchestratorView> {
         ROLES.map(|role| self.sizing.orchestrator_view(self.view(now), role)).into()
     }
 
-    /// Decisions of `role` that are known here, the newest last: all that this node made, and the last ones of others.
+    /// Returns the known decisions for `role`, oldest first: all that this node has logged, and the latest ones from
+    /// other nodes.
     pub fn decision_views(&self, role: Role) -> Vec<Arc<DecisionView>> {
         self.sizing.decision_views(&self.fleet, role)
     }
 
-    /// Of both roles.
+    /// Returns the known decisions for both roles.
     pub fn all_decision_views(&self) -> Vec<Arc<DecisionView>> {
         ROLES.into_iter().flat_map(|role| self.decision_views(role)).collect()
     }
 
-    /// Decisions of this node since its agent started: by rule and outcome.
+    /// Returns this node's decision counts by rule and outcome since the agent started.
     pub fn decided(&self) -> Vec<(String, &'static str, u64)> {
         self.sizing.log.totals()
     }
 
-    /// Launches that have come further since this was asked last.
+    /// Returns the timings of launches that have progressed since the last call.
     pub fn take_launched(&mut self) -> Vec<LaunchTimes> {
         self.sizing.cloud.as_mut().map(|cloud| cloud.growing.take_launched()).unwrap_or_default()
     }
 
-    /// The newest order for this role.
+    /// Returns the latest operator control for this role.
     pub fn control(&self, role: Role) -> Option<&Control> {
         self.sizing.controls.of(role)
     }
@@ -86,30 +87,30 @@ impl Node {
         self.health.availability.view()
     }
 
-    /// What is to be kept over a restart.
+    /// Returns the availability history to save across a restart.
     pub fn availability_record(&self) -> Record {
         self.health.availability.record()
     }
 
-    /// Whether there is anything that [`crate::event::Event::ForgetOrdered`] would change.
+    /// Whether [`crate::event::Event::ForgetRequested`] with this name would change anything.
     pub fn remembers(&self, now: Mono, stream: &StreamName) -> bool {
         self.health.availability.knows(stream) || self.publishing.balancers.misses(now, stream.as_str())
     }
 
-    /// Drained, and not brought back.
+    /// Whether the node is drained and has not been returned to service.
     pub fn is_offline(&self) -> bool {
         self.drain.state == NodeState::Offline
     }
 
-    /// Drained, with a machine that nobody wants kept.
+    /// Whether the node is drained and its instance is not being kept.
     pub fn leaves_for_good(&self) -> bool {
         self.is_offline() && !self.drain.keeps_machine()
     }
 
-    /// In service, its MediaMTX answers, and there is room on the disk.
+    /// Checks that the node is in service, MediaMTX is healthy and the disk has enough free space.
     ///
     /// # Errors
-    /// Why load balancers should send nothing new here.
+    /// Returns the reasons why load balancers should not send new clients here.
     pub fn readiness(&self, now: Now) -> Result<(), Vec<String>> {
         let mut reasons = Vec::new();
         if self.drain.state != NodeState::Active {
@@ -117,18 +118,18 @@ impl Node {
         }
         match &self.server.health {
             ServerHealth::Up => {}
-            ServerHealth::Unknown => reasons.push("MediaMTX was not asked yet".to_owned()),
-            ServerHealth::Away(why) => reasons.push(format!("MediaMTX is away: {why}")),
-            ServerHealth::Odd(why) => reasons.push(format!("MediaMTX answers oddly: {why}")),
+            ServerHealth::Unknown => reasons.push("MediaMTX has not been polled yet".to_owned()),
+            ServerHealth::Away(why) => reasons.push(format!("MediaMTX is not responding: {why}")),
+            ServerHealth::Odd(why) => reasons.push(format!("unexpected response from MediaMTX: {why}")),
         }
         if self.health.delivers_nothing() {
             let ills: Vec<&str> = self.health.report.ills.iter().map(|ill| ill.as_str()).collect();
-            reasons.push(format!("it delivers nothing: {}", ills.join(", ")));
+            reasons.push(format!("failed health checks: {}", ills.join(", ")));
         }
         if self.health.probing.finds_streams(self.view(now)) == Some(false) {
             let alone = match self.settings.facts.role {
-                Role::Ingestion => "it hears no other node of the fleet, so nobody finds its cameras",
-                Role::Distribution => "it hears no ingestion node of the fleet, so it finds no stream",
+                Role::Ingestion => "the node has no contact with any other node, so its cameras cannot be found",
+                Role::Distribution => "the node has no contact with any ingestion node, so it cannot find streams",
             };
             reasons.push(format!("{alone}: check gossip.seeds, cluster.key, and UDP between the nodes"));
         }

@@ -1,19 +1,19 @@
-//! Streams stay in their zone while nodes there have room: traffic between zones is paid for.
+//! Keeps traffic within its availability zone while that zone has capacity, because traffic between zones costs money.
 //!
-//! A load balancer that is named `NAME.ZONE` is of that zone. It is told by the nodes of other zones that they take next to nobody,
-//! and so sends nearly all to its own: each stream comes into a zone once, and not once for each reader. A zone whose nodes are
-//! full, or gone, is helped by all.
+//! A load balancer named `NAME.ZONE` belongs to that zone. Nodes in other zones report a minimal weight to it, so it
+//! sends almost all clients to its own zone. Each stream then enters a zone once rather than once per reader. If a
+//! zone's nodes are full or down, all other nodes accept its clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_leader::Member;
 use mtxfleet_leader::engine::Metric;
 
-/// A zone that had to be helped is helped until its nodes are emptier than this.
+/// A zone that has overflowed counts as full until its load drops below this share of its capacity.
 const EMPTY_AGAIN: f64 = 0.8;
 
-/// Zones other than `own` that see to themselves. `serving`: this node's role, without it; `full`: so many cameras or readers are one
-/// node's; `before`: what this said last.
+/// Returns the zones other than `own` that have enough capacity for their own clients. `serving` lists the other nodes
+/// of this role that are in service. `full` is one node's capacity in `metric`, and `before` is the previous result.
 pub fn served<'a>(
     own: &str,
     serving: impl Iterator<Item = &'a Member>,
@@ -59,9 +59,9 @@ mod tests {
             said.iter().cloned().collect::<Vec<_>>()
         };
         assert_eq!(served([10, 120]), ["b"]);
-        assert_eq!(served([79, 120]), ["b"], "it goes on");
+        assert_eq!(served([79, 120]), ["b"], "the zone still has capacity");
         assert_eq!(served([80, 120]), [""; 0], "full");
-        assert_eq!(served([79, 90]), [""; 0], "not at the first who leaves");
+        assert_eq!(served([79, 90]), [""; 0], "a small drop in load is not enough");
         assert_eq!(served([60, 90]), ["b"]);
     }
 }

@@ -1,8 +1,9 @@
-//! Generations of this node's claims: which of two nodes that say they own a stream has had it from its camera last.
+//! Numbers this node's claims on streams. If two nodes claim the same stream, the higher number shows which received it
+//! from the camera most recently.
 //!
-//! Clocks of two machines cannot say so. A node that gets a stream claims it with a number one above all that it has
-//! heard of for that stream (Lamport, "Time, clocks, and the ordering of events in a distributed system", 1978), and
-//! keeps that number for as long as the stream is there.
+//! The clocks of two machines cannot decide that, so claims use a Lamport clock ("Time, clocks, and the ordering of
+//! events in a distributed system", 1978). A node that receives a stream claims it with one more than the highest
+//! number it has seen, and keeps that number while the stream lasts.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +16,15 @@ pub struct Claims(BTreeMap<StreamName, Claim>);
 #[derive(Debug, Clone, Copy)]
 struct Claim {
     number: u64,
-    /// Of this node's own MediaMTX, compared with itself only: another time is another connection of the camera.
+    /// When the stream became available in the local MediaMTX. A different value means that the camera has reconnected.
     since: UnixMillis,
-    /// Its stream was found by this look.
+    /// Whether the stream is in the current sample.
     is_held: bool,
 }
 
 impl Claims {
-    /// Numbers what a look at MediaMTX has found; a stream that is not among it is given up. While MediaMTX does not
-    /// answer nothing is: nobody knows.
+    /// Assigns a claim number to each stream in a sample, and drops the claims of streams that are gone. Claims are
+    /// kept while MediaMTX is not responding.
     pub fn number(&mut self, streams: &mut [StreamReport], fleet: &Fleet) {
         for stream in streams.iter_mut().filter(|stream| stream.ready) {
             match self.0.get_mut(&stream.name) {
@@ -43,7 +44,8 @@ impl Claims {
     }
 }
 
-/// Among all members, the dead ones too: what they said last is older than what begins now.
+/// Returns the highest claim on the stream by any peer. Dead peers count too, because a new claim must supersede
+/// theirs.
 fn highest(fleet: &Fleet, stream: &StreamName) -> u64 {
     let claims = fleet.others().flat_map(|member| member.peer.streams.iter());
     claims.filter(|report| report.name == *stream).map(|report| report.claim).max().unwrap_or(0)
@@ -96,8 +98,8 @@ mod tests {
     fn a_stream_that_comes_is_claimed_above_all_that_was_heard_and_keeps_its_number() {
         let mut claims = Claims::default();
         assert_eq!(numbered(&mut claims, cam(100, 0), &fleet(4)), 5);
-        assert_eq!(numbered(&mut claims, cam(100, 0), &fleet(6)), 5, "another took it: it is not taken back");
-        assert_eq!(numbered(&mut claims, cam(50, 0), &fleet(6)), 7, "its camera came anew, whatever the clock says");
+        assert_eq!(numbered(&mut claims, cam(100, 0), &fleet(6)), 5, "a higher claim by another node is not contested");
+        assert_eq!(numbered(&mut claims, cam(50, 0), &fleet(6)), 7, "the camera reconnected, although the clock went back");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! What an operator's own `mediamtx.yml` has that does not go with a fleet, or only in part, in words for `mtxfleet status`.
+//! Checks MediaMTX's version and configuration for anything that does not work fully in a fleet. The resulting warnings
+//! appear in `mtxfleet status`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,27 +9,28 @@ use mtxfleet_wire::Role;
 use super::sample::OwnFile;
 use crate::NodeSettings;
 
-/// What is rendered, and read of its API.
+/// The oldest MediaMTX version that supports the rendered configuration and the API fields that the agent reads.
 const NEEDED: (u32, u32, u32) = (1, 20, 1);
 
-/// Paths that one note names.
+/// The maximum number of paths listed in one warning.
 const NAMED: usize = 5;
 
 pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
-    // Where this node is said to serve it.
+    // `rtsp` is the address that this node advertises.
     let (role, rtsp) = (settings.facts.role, &settings.facts.rtsp);
     let mut notes = Vec::new();
     if version(&file.version).is_some_and(|version| version < NEEDED) {
         let (major, minor, patch) = NEEDED;
         notes.push(format!(
-            "it is MediaMTX {}, and {major}.{minor}.{patch} is needed: iPhones may get nothing, or viewers be cut in a drain",
+            "MediaMTX {} is too old, and {major}.{minor}.{patch} is needed: iPhones may be unable to play, \
+             and drains may disconnect viewers",
             file.version
         ));
     }
     if file.has_passwords_in_paths {
         notes.push(
-            "mediamtx.yml has publishUser, readUser or the like in a path: MediaMTX then takes no change of its paths, so no camera \
-             is pulled or let go of; move them to authInternalUsers"
+            "a path in mediamtx.yml sets publishUser, readUser or a similar key, so MediaMTX rejects path \
+             changes and cameras cannot be pulled or released; move the credentials to authInternalUsers"
                 .to_owned(),
         );
     }
@@ -36,22 +38,24 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
         let named: Vec<&str> = file.on_demand.iter().take(NAMED).map(String::as_str).collect();
         let more = if file.on_demand.len() > NAMED { " and others" } else { "" };
         notes.push(format!(
-            "on demand in mediamtx.yml: {}{more} can be read through the fleet only while somebody reads here; list the cameras in \
-             the inventory, or write `sourceOnDemand: no`, or `runOnInit` for `runOnDemand`",
+            "on-demand paths in mediamtx.yml ({}{more}) are available to the fleet only while they have a \
+             reader on this node; add the cameras to the inventory, set `sourceOnDemand: no`, or replace \
+             `runOnDemand` with `runOnInit`",
             named.join(", ")
         ));
     }
     if let Some(port) = file.tls_only_at.filter(|port| !rtsp.ends_with(&format!(":{port}"))) {
         notes.push(format!(
-            "MediaMTX serves RTSP through TLS only, at port {port}, and others are sent to {rtsp}: set mediamtx.rtsp to that port, or \
-             `rtspEncryption: optional`"
+            "MediaMTX accepts RTSP only over TLS, on port {port}, but this node advertises {rtsp}; set \
+             mediamtx.rtsp to that port, or set `rtspEncryption: optional`"
         ));
     }
-    // What waits is told below.
+    // If the agent has its own message about the file, that is added below instead.
     if settings.facts.tls.agent.is_some() && file.open.is_some() && file.rtsps.is_none() && file.word.text.is_empty() {
         notes.push(
-            "streams and logins go to and from it in clear, in spite of cluster.tls: its file serves no RTSPS, or the agent cannot \
-             read that certificate; `mtxfleet render mediamtx` makes one that does"
+            "streams and credentials are sent unencrypted despite cluster.tls, because MediaMTX does not \
+             serve RTSPS or the agent cannot read its certificate; run `mtxfleet render mediamtx` for a \
+             configuration that does"
                 .to_owned(),
         );
     }
@@ -60,8 +64,8 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
     }
     if role == Role::Ingestion && file.has_local_time {
         notes.push(
-            "MediaMTX names recordings by local time, and takes new ones for old where clocks are set back in autumn: start it with \
-             TZ=UTC"
+            "MediaMTX names recordings by local time, so it mistakes new recordings for old ones when \
+             daylight saving time ends; start it with TZ=UTC"
                 .to_owned(),
         );
     }
@@ -69,27 +73,28 @@ pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
     notes
 }
 
-/// Why workers may not find what MediaMTX records, or there is nothing. `folder` is where this agent reads.
+/// Returns a warning if MediaMTX records nothing, or records where workers cannot find it. `directory` is where this
+/// agent reads recordings.
 fn unread(recorded: &BTreeSet<String>, folder: Option<&Path>) -> Option<String> {
     if recorded.is_empty() {
-        let told = "MediaMTX records nothing from which workers could read what a crash costs them";
-        return Some(format!("{told}: write `record: yes` and `recordFormat: fmp4`, or set mediamtx.record to false"));
+        let told = "MediaMTX is not recording, so workers cannot recover frames after a crash";
+        return Some(format!("{told}; set `record: yes` and `recordFormat: fmp4`, or set mediamtx.record to false"));
     }
-    // Whoever set no folder has them read by time.
+    // Without a configured directory, recordings are fetched from MediaMTX by time.
     let folder = folder?;
     let is_read = |path: &str| {
         let Some((there, file)) = path.split_once("/%path/") else { return false };
-        // Only MediaMTX knows where a relative one begins.
+        // A relative path cannot be checked, because only MediaMTX knows its working directory.
         (Path::new(there) == folder || !path.starts_with('/')) && !file.contains('/')
     };
     let other = recorded.iter().find(|path| !is_read(path))?;
     Some(format!(
-        "MediaMTX records at {other}, and agents read FOLDER/%path/FILE, where FOLDER is mediamtx.recording_dir: workers find those \
-         recordings by the clock only"
+        "MediaMTX records to {other}, but the agent reads DIR/%path/FILE, where DIR is \
+         mediamtx.recording_dir; workers can locate these recordings only by time"
     ))
 }
 
-/// `v1.20.1`; `None` for what somebody has built without one.
+/// Parses a version such as `v1.20.1`. Returns `None` for a custom build without a version.
 fn version(text: &str) -> Option<(u32, u32, u32)> {
     let mut parts = text.trim_start_matches('v').split(['.', '-', ' ']).map(|part| part.parse().ok());
     Some((parts.next()??, parts.next()??, parts.next()??)).filter(|version| *version != (0, 0, 0))
@@ -118,7 +123,7 @@ mod tests {
         }
         let on_demand = OwnFile { on_demand: vec!["gate".to_owned()], ..OwnFile::default() };
         assert!(said(Role::Ingestion, on_demand.clone()).contains("gate"));
-        assert_eq!(said(Role::Distribution, on_demand), "", "that is how a distribution node works");
+        assert_eq!(said(Role::Distribution, on_demand), "", "on-demand paths are normal on a distribution node");
         let strict = |port| said(Role::Ingestion, OwnFile { tls_only_at: Some(port), ..OwnFile::default() });
         assert!(strict(8322).contains("mediamtx.rtsp") && strict(8554).is_empty());
         let berlin = OwnFile { has_local_time: true, ..OwnFile::default() };

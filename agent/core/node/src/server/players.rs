@@ -1,24 +1,26 @@
-//! Counts a player once in the whole fleet. One whose pictures stop, or whose node leaves, opens its next session before it ends the last,
-//! often at another node. Its URL says `player=NAME.NUMBER`; the node with the newer session tells the others, which count it no more.
+//! Counts each web player once across the fleet. A player whose video stalls, or whose node drains, opens a new session
+//! before it closes the old one, often on another node. Its URL contains `player=NAME.NUMBER`. The node with the newer
+//! session gossips that, and the other node stops counting the player.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mtxfleet_wire::{Mono, fnv1a};
 
-/// By then the node of the session before has heard of this one, and has told that it counts one less.
+/// A new session counts only after this delay, by which time the previous node has reported one viewer fewer.
 const HEARD_AFTER: Duration = Duration::from_secs(2);
-/// A player ends its last session by then: it waits 40 s for pictures of the next one at most.
+/// How long a new session is gossiped. A player keeps its old session for at most 40 s while it waits for video on the
+/// new one.
 const TOLD_FOR: Duration = Duration::from_secs(45);
-/// What gossip carries of them.
+/// The maximum number of new sessions in one gossip report.
 const MOST_TOLD: usize = 200;
 
-/// What a session's URL says of who opened it.
+/// The player that opened a session, according to the session's URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Player {
-    /// A hash of it.
+    /// A hash of the player's name.
     name: u32,
-    /// Of this session among the player's, from 1.
+    /// The session's sequence number for this player, starting at 1.
     number: u32,
 }
 
@@ -30,15 +32,16 @@ impl Player {
     }
 }
 
-/// Those who are played to at one node.
+/// The viewers on one node.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Counted {
     pub viewers: u32,
-    /// As [`mtxfleet_wire::LoadReport::arrived`].
+    /// The value for [`mtxfleet_wire::LoadReport::arrived`].
     pub arrived: Vec<(u32, u32)>,
 }
 
-/// `sessions`: the player of each viewer's, if it says so, and when it began. `elsewhere`: who has arrived at other nodes.
+/// Counts this node's viewers. `sessions` gives each viewer session's player, if known, and its start time. `elsewhere`
+/// lists the new sessions that other nodes report.
 pub fn count(
     now: Mono,
     sessions: impl Iterator<Item = (Option<Player>, Mono)>,
@@ -85,7 +88,8 @@ mod tests {
         let (mut old, mut new) = (Counted::default(), Counted::default());
         let mut sums = Vec::new();
         for now in 10..16 {
-            // Each hears the other a second late. After four seconds the player gives the new session up.
+            // Each node sees the other's report one second late. After four seconds, the player abandons the new
+            // session.
             let sessions = if now < 14 { &[("player=a.3", 10)][..] } else { &[] };
             (old, new) = (counted(now, &[("player=a.2", 0)], &new), counted(now, sessions, &old));
             sums.push((old.viewers, new.viewers));

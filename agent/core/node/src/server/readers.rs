@@ -1,4 +1,5 @@
-//! Who reads here: legs of workers, other RTSP readers, viewers. Members' own connections are none of them.
+//! Classifies MediaMTX's sessions as worker legs, other RTSP readers, viewers and publishers. Connections between the
+//! fleet's own nodes do not count as readers.
 
 use std::collections::BTreeMap;
 
@@ -10,28 +11,29 @@ use super::sample::{Protocol, ServerSample, SessionSample, SessionState};
 use crate::effect::Effect;
 use crate::inventory::path_name;
 
-/// What an RTSP reader without a leg id counts as.
+/// How to classify an RTSP reader that has no leg ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnonymousRtsp {
-    /// Viewers watch over WebRTC and HLS, so who reads RTSP is a worker.
+    /// Count it as a worker, on the assumption that viewers use WebRTC or HLS.
     Worker,
     Viewer,
 }
 
-/// All that read at one look.
+/// The classified sessions of one sample.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Readers {
     pub legs: Vec<ObservedLeg>,
-    /// RTSP readers that count as workers and have no leg id.
+    /// RTSP readers that count as workers but have no leg ID.
     pub anonymous: Vec<Reader>,
     pub viewers: Vec<Reader>,
-    /// By session, the player that opened it, where that says so: it has two for a moment when its pictures stop, or its node leaves.
+    /// The player that opened each session, if its URL identifies one. A player briefly has two sessions when it
+    /// reconnects.
     pub players: BTreeMap<String, Player>,
-    /// Cameras that publish here.
+    /// The cameras that publish to this node.
     pub publishers: Vec<Reader>,
-    /// Distribution nodes that pull from here.
+    /// The distribution nodes that pull from this node.
     pub pulls: Vec<MemberPull>,
-    /// How to disconnect each session of those above, members' apart.
+    /// The protocol of each session except `pulls`, which is needed to disconnect it.
     pub protocols: BTreeMap<String, Protocol>,
 }
 
@@ -42,7 +44,7 @@ pub struct MemberPull {
     pub node: NodeId,
     pub stream: String,
     pub protocol: Protocol,
-    /// It is a leg of that node's relay: it goes where the stream's owner is by itself.
+    /// Whether the connection is a leg of that node's relay, which follows the stream to its next owner automatically.
     pub moves: bool,
 }
 
@@ -54,7 +56,7 @@ impl Readers {
             match session.state {
                 SessionState::Idle => continue,
                 SessionState::Publish => readers.publishers.push(reader(session)),
-                // Who keeps a stream warm; also over HLS, by a balancer.
+                // Skip sessions that only keep a stream open, including a load balancer's HLS sessions.
                 SessionState::Read if said(session, "warm").is_some() => continue,
                 SessionState::Read if is_rtsp && said(session, "pull").is_some() => {
                     readers.pulls.extend(pull(session));
@@ -74,7 +76,7 @@ impl Readers {
         readers
     }
 
-    /// How a session is disconnected; `None` when there is none of this id any more.
+    /// Returns the effect that disconnects a session, or `None` if the session no longer exists.
     pub fn disconnect(&self, session: String) -> Option<Effect> {
         let pull = || self.pulls.iter().find(|pull| pull.session == session).map(|pull| pull.protocol);
         let protocol = self.protocols.get(&session).copied().or_else(pull)?;
@@ -83,14 +85,15 @@ impl Readers {
         Some(Effect::Disconnect { protocol, session, publishes })
     }
 
-    /// Workers, each counted once: one that moves has two legs for a moment, and a handover is no growth.
+    /// Counts the workers. A migrating worker briefly has two legs, but counts once so that a handover does not look
+    /// like growth.
     pub fn workers(&self) -> u32 {
         let named: std::collections::BTreeSet<_> = self.legs.iter().map(|leg| (&leg.worker, &leg.stream)).collect();
         (named.len() + self.anonymous.len()) as u32
     }
 }
 
-/// What the session's query has for this key; of several, the last.
+/// Returns the value of `key` in the session's query. If the key is repeated, the last value wins.
 fn said<'a>(session: &'a SessionSample, key: &str) -> Option<&'a str> {
     session.query.rsplit('&').find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='))
 }

@@ -1,5 +1,6 @@
-//! Cameras that come straight to this node with a wrong login. MediaMTX tells nobody, but it lets each wait for up to 4 s, and lists it
-//! meanwhile as a session without a path (v1.20.1). Who shows no login at all is sent away at once.
+//! Detects cameras that connect directly to this node with wrong credentials. MediaMTX does not report these. However,
+//! it delays each rejection by up to 4 s, and lists the client as a session without a path during that time (v1.20.1).
+//! A client that sends no credentials is rejected immediately and is not seen.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,17 +10,18 @@ use mtxfleet_wire::{Finding, Mono, NodeId};
 use super::sample::{ServerSample, SessionState};
 use crate::verdict::kinds;
 
-/// Whoever tries no more for so long has given up.
+/// Failed attempts older than this are forgotten.
 const LATELY: Duration = Duration::from_secs(300);
-/// Once is a slip of somebody's fingers, or one who was just being let in.
+/// The number of attempts that makes a problem. Fewer may be a typing error, or a client that was sampled while it was
+/// being accepted.
 const OFTEN: usize = 4;
 const KEPT: usize = 4000;
 
 #[derive(Debug, Default)]
 pub struct Refused {
-    /// By session: from where, and when it was seen last.
+    /// The client address and last-seen time of each session without a path.
     tries: BTreeMap<String, (String, Mono)>,
-    /// By stream: from where it was published last.
+    /// The address from which each stream was last published.
     publishers: BTreeMap<String, String>,
 }
 
@@ -36,7 +38,7 @@ impl Refused {
             if session.state == SessionState::Publish
                 && self.publishers.get(&session.path).is_none_or(|last| last != from)
             {
-                // It has got in.
+                // The client has authenticated successfully.
                 self.tries.retain(|_, (address, _)| address != from);
                 if self.publishers.len() >= KEPT {
                     self.publishers.pop_first();
@@ -46,12 +48,13 @@ impl Refused {
         }
     }
 
-    /// Of the streams that came from there and are gone; else of the address, unless all that it had are there.
+    /// Reports addresses with repeated failures. The subject is each missing stream that the address used to publish,
+    /// or the address itself if it never published.
     pub fn findings(&self, node: &NodeId, is_there: impl Fn(&str) -> bool) -> Vec<Finding> {
         let mut times = BTreeMap::<&str, usize>::new();
         self.tries.values().for_each(|(from, _)| *times.entry(from).or_default() += 1);
         let found = |from: &str| -> Vec<Finding> {
-            let why = format!("{from} wants to publish at {node}, with a wrong login or one that may not");
+            let why = format!("{from} is trying to publish to {node} with credentials that are wrong or lack permission");
             let had: Vec<&String> =
                 self.publishers.iter().filter(|(_, last)| *last == from).map(|(stream, _)| stream).collect();
             let gone = had.iter().map(|stream| stream.as_str()).filter(|stream| !is_there(stream));
@@ -88,7 +91,7 @@ mod tests {
         };
         for id in 0..10 {
             look(2 * id, &[(id, "10.0.0.1", "")], true);
-            assert!(look(2 * id + 1, &[(id, "10.0.0.1", "gate")], false).is_empty(), "it was only being let in");
+            assert!(look(2 * id + 1, &[(id, "10.0.0.1", "gate")], false).is_empty(), "the client was sampled while it was being accepted");
         }
         for id in 20..23 {
             assert!(look(id, &[(id, "10.0.0.1", ""), (100 + id, "10.0.0.2", "")], false).is_empty());

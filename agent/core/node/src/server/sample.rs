@@ -1,71 +1,74 @@
-//! What an agent sees of its own MediaMTX and its own machine, once a second.
+//! The samples that the agent takes of its MediaMTX and its machine, normally once per second. Adapters produce them
+//! and deliver them to the node as events.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mtxfleet_wire::{Mono, UnixMillis};
 
-/// One look at MediaMTX's API.
+/// One sample of MediaMTX's state, taken through its API.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServerSample {
-    /// When the look began.
+    /// When the sample was started.
     pub at: Mono,
     pub paths: Vec<PathSample>,
-    /// Every connection that reads or publishes, of all protocols that are on.
+    /// All reading and publishing sessions, across all enabled protocols.
     pub sessions: Vec<SessionSample>,
-    /// Changes rarely.
+    /// MediaMTX's configuration, which is shared between samples because it rarely changes.
     pub own_file: Arc<OwnFile>,
 }
 
-/// What the server's configuration had when it was started, as far as a fleet has to know of it.
+/// The parts of MediaMTX's configuration that matter to the fleet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OwnFile {
-    /// `v1.20.1`; empty where the server says none.
+    /// The version, such as `v1.20.1`. Empty if MediaMTX reports none.
     pub version: String,
-    /// Paths, also those that are expressions, whose source begins when somebody reads it.
+    /// The paths, including regular expressions, whose source starts only when a client reads them.
     pub on_demand: Vec<String>,
-    /// `publishPass`, `readUser` and the like, which are deprecated.
+    /// Whether any path uses deprecated keys such as `publishPass` or `readUser`.
     pub has_passwords_in_paths: bool,
-    /// `None`: it does not say.
+    /// Which kinds of streams the configured paths accept. `None` if unknown.
     pub takes: Option<Takes>,
-    /// `None`: it does not say.
+    /// What clients may do without credentials. `None` if unknown.
     pub open: Option<Open>,
-    /// It lists its users, and the fleet's own is none of them, which is in each rendered file.
+    /// Whether the user list lacks the fleet's own user, which every rendered file contains.
     pub lacks_fleet: bool,
-    /// `rtspEncryption: strict`: its port for RTSP through TLS, as it has no other.
+    /// The RTSPS port, if `rtspEncryption: strict` makes it the only RTSP port.
     pub tls_only_at: Option<u16>,
-    /// Where it serves RTSP through TLS, if the agent can read the certificate.
+    /// The RTSPS endpoint, if there is one and the agent can read its certificate.
     pub rtsps: Option<mtxfleet_wire::Rtsps>,
-    /// HLS, WHEP and RTMP speak nothing but TLS, with the fleet's certificate.
+    /// Whether HLS, WHEP and RTMP accept only TLS, with the fleet's certificate.
     pub players_by_tls: bool,
-    /// `sourceFingerprint` of the path that asks the agent: the one certificate of owners that it trusts.
+    /// The `sourceFingerprint` of the path that uses the agent's resolver. This is the only owner certificate that
+    /// MediaMTX trusts.
     pub trusts: String,
-    /// Where it records what workers can read, as `recordPath` has it; `None`: it does not say.
+    /// The `recordPath` values of recordings that workers can read. `None` if unknown.
     pub recorded: Option<BTreeSet<String>>,
-    /// MediaMTX runs in a zone whose time is not UTC, or was not in summer.
+    /// Whether MediaMTX runs in a time zone that differs from UTC, at least in summer.
     pub has_local_time: bool,
     pub word: FileWord,
 }
 
-/// What the agent has to say of the file that it writes for MediaMTX; nothing where somebody else does.
+/// The status of the configuration file that the agent writes for MediaMTX. Empty if the agent does not manage the
+/// file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FileWord {
-    /// Why it is not as the operator wants it; empty when it is.
+    /// Why the file does not match the requested configuration. Empty if it does.
     pub text: String,
-    /// Settings that wait until nobody is connected, as MediaMTX calls them.
+    /// The MediaMTX names of the settings that are pending until no client is connected.
     pub waiting: Vec<String>,
 }
 
-/// Streams that the paths of a configuration have a way for.
+/// The kinds of streams that the configured paths accept.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Takes {
-    /// Some that cameras publish.
+    /// Whether some path accepts publishing cameras.
     pub publishers: bool,
-    /// Ports of loopback at which the server asks for those of any name.
+    /// The loopback ports from which MediaMTX requests streams of any name.
     pub asks: BTreeSet<u16>,
 }
 
-/// What anybody may do who reaches the server, without a login.
+/// What a client may do without credentials.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Open {
     pub publish: bool,
@@ -75,12 +78,12 @@ pub struct Open {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PathSample {
     pub name: String,
-    /// `available` (before 1.20: `ready`): a reader gets media at once.
+    /// Whether a reader gets media immediately. This is the API's `available` field, called `ready` before 1.20.
     pub available: bool,
     pub available_since: Option<UnixMillis>,
-    /// That was said in a zone whose time was not UTC.
+    /// Whether MediaMTX reported `available_since` in a time zone other than UTC.
     pub has_local_time: bool,
-    /// Type of its source: `rtspSession` for a publisher, `rtspSource` for a pull; empty when there is none.
+    /// The source type, such as `rtspSession` for a publisher or `rtspSource` for a pull. Empty if there is no source.
     pub source: String,
     pub inbound_bytes: u64,
     pub outbound_bytes: u64,
@@ -88,7 +91,8 @@ pub struct PathSample {
 }
 
 impl PathSample {
-    /// `rtspSource`, `hlsSource`, ...: MediaMTX connects to it. `rtspSession`, `webRTCSession`, ...: it publishes.
+    /// Whether MediaMTX connects to the source (`rtspSource`, `hlsSource`), as opposed to the source publishing
+    /// (`rtspSession`, `webRTCSession`).
     pub fn is_pulled(&self) -> bool {
         self.source.ends_with("Source")
     }
@@ -107,7 +111,7 @@ pub enum Protocol {
     Moq,
 }
 
-/// As the registry and metrics call it.
+/// Formats the protocol name as it appears in the registry and in metrics.
 impl std::fmt::Display for Protocol {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
@@ -133,38 +137,39 @@ pub enum SessionState {
 #[derive(Debug, Clone, PartialEq)]
 pub struct SessionSample {
     pub protocol: Protocol,
-    /// The server's id of it, which `kick` takes.
+    /// MediaMTX's session ID, as used by its `kick` endpoints.
     pub id: String,
     pub state: SessionState,
     pub path: String,
-    /// The reader's own query, without `?`: `worker=anpr-1&leg=...`; `pull=NODE` and `warm=NODE` are members' own.
+    /// The URL query without the `?`, such as `worker=anpr-1&leg=...`. The fleet's own connections use `pull=NODE` or
+    /// `warm=NODE`.
     pub query: String,
-    /// `host:port` of the peer as MediaMTX sees it.
+    /// The client's `host:port` as MediaMTX sees it.
     pub remote: String,
     pub inbound_bytes: u64,
     pub outbound_bytes: u64,
-    /// Packets thrown away since the reader was too slow.
+    /// The number of packets discarded because the reader was too slow.
     pub discarded_packets: u64,
 }
 
-/// Why there is no sample.
+/// The reason why MediaMTX could not be sampled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServerProblem {
-    /// No connection, or no answer in time.
-    #[error("MediaMTX is away: {0}")]
+    /// The connection failed or the request timed out.
+    #[error("MediaMTX is not responding: {0}")]
     Away(String),
-    /// It answers, but not as MediaMTX should.
-    #[error("MediaMTX answers oddly: {0}")]
+    /// The API responded with something unexpected.
+    #[error("unexpected response from MediaMTX: {0}")]
     Odd(String),
 }
 
-/// The machine, by sysinfo. `None` is unknown.
+/// The machine's resource usage, measured with `sysinfo`. `None` means unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct MachineSample {
-    /// Share of all cores in use, 0.0 to 1.0.
+    /// The share of all CPU cores in use, from 0.0 to 1.0.
     pub cpu: Option<f32>,
-    /// Share of memory in use, 0.0 to 1.0.
+    /// The share of memory in use, from 0.0 to 1.0.
     pub memory: Option<f32>,
-    /// Bytes free on the disk that holds recordings.
+    /// The free bytes on the disk that holds recordings.
     pub disk_free: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! The streams of one look at MediaMTX, as the fleet is told of them.
+//! Turns a MediaMTX sample into the stream reports that this node gossips.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use super::readers::Readers;
 use super::sample::{PathSample, Protocol, ServerSample};
 use super::traffic::Traffic;
 
-/// In order of their names.
+/// Returns a report for each active path, sorted by name.
 pub(super) fn reports(role: Role, sample: &ServerSample, readers: &Readers, traffic: &Traffic) -> Vec<StreamReport> {
     let mut legs: BTreeMap<&str, Vec<Leg>> = BTreeMap::new();
     for leg in &readers.legs {
@@ -27,7 +27,7 @@ pub(super) fn reports(role: Role, sample: &ServerSample, readers: &Readers, traf
         let mut legs = legs.remove(path.name.as_str()).unwrap_or_default();
         legs.sort();
         Some(StreamReport {
-            // A path that no fleet could name is not gossiped.
+            // Skip paths whose names are not valid stream names.
             name: StreamName::new(path.name.as_str()).ok()?,
             owned: is_owned(role, path),
             pushed: is_owned(role, path) && !path.is_pulled(),
@@ -41,15 +41,15 @@ pub(super) fn reports(role: Role, sample: &ServerSample, readers: &Readers, traf
             bitrate: traffic.bitrate(&path.name),
         })
     };
-    // MediaMTX goes on listing a path that was pulled on demand after its source has ended.
+    // MediaMTX still lists an on-demand path after its source has closed.
     let is_carried = |path: &&PathSample| path.available || path.readers > 0;
     let mut reports: Vec<StreamReport> = sample.paths.iter().filter(is_carried).filter_map(report).collect();
-    // MediaMTX lists them so already.
+    // MediaMTX normally lists paths in this order already.
     reports.sort_by(|a, b| a.name.cmp(&b.name));
     reports
 }
 
-/// A stream is owned where it comes from its camera: on an ingestion node, whatever its source.
+/// Whether this node owns the path's stream. That is true for any path with a source on an ingestion node.
 fn is_owned(role: Role, path: &PathSample) -> bool {
     role == Role::Ingestion && !path.source.is_empty()
 }

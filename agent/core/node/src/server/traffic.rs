@@ -1,4 +1,5 @@
-//! From byte counters to rates: what each stream brings in, whether it flows, and who is played to.
+//! Derives rates from MediaMTX's byte counters. It provides each stream's bit rate, whether the stream is flowing, and
+//! which HLS sessions still have a player.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,34 +8,36 @@ use mtxfleet_wire::{Bitrate, Mono};
 
 use super::sample::{Protocol, ServerSample, SessionSample};
 
-/// A stream whose bytes stood still for longer does not flow, unless that is its way: some cameras send one picture in 20 s, or all of
-/// the last 5 s at once. Those may be silent for [`PAUSES`] times as long as they are by habit.
+/// A stream that receives no bytes for this long is stalled. Some cameras send one frame every 20 s, or 5 s of video in
+/// one burst. They may pause for up to [`PAUSE_FACTOR`] times their usual gap.
 const STILL_AFTER: Duration = Duration::from_secs(5);
 const PAUSES: f64 = 2.5;
-/// A player of HLS loads something several times a second, or once a segment. For so long one that has left may count as load: a page whose
-/// pictures stop opens the next session at once.
+/// An idle HLS session stops counting as load after this long. Players fetch at least once per segment, and a stalled
+/// page opens a new session immediately.
 const LEFT_AFTER: Duration = Duration::from_secs(2);
-/// A longer silence is no habit. MediaMTX closes a source after 25 s (`readTimeout` as rendered).
+/// A longer gap is not learned as a camera's usual gap. MediaMTX closes an idle source after 25 s (the rendered
+/// `readTimeout`).
 const LONGEST_PAUSE: Duration = Duration::from_secs(45);
-/// Rates are taken over at least this time, so that quick looks during a drain do not make them jump.
+/// The minimum period over which a rate is measured, so that fast sampling during a drain does not make it jump.
 const RATE_OVER: Duration = Duration::from_millis(900);
-/// A stream's bit rate is a running mean in which each rate counts for so much: one second has more key frames than the
-/// next, and that is no news.
+/// The weight of the newest rate in a stream's moving average. Averaging hides the variation caused by keyframes.
 const NEWEST_COUNTS: f64 = 0.125;
-/// It is said anew only when it differs by more than this share, so that the report changes seldom: all nodes hear it.
+/// The reported bit rate changes only if the average differs from it by more than this share, because every change is
+/// gossiped to all nodes.
 const NEWS: f64 = 0.2;
 
 #[derive(Debug, Default)]
 pub struct Traffic {
     paths: BTreeMap<String, Flow>,
-    /// What goes out to each player of HLS. MediaMTX lists it, and counts its stream as sent, for 45 s after it has left.
+    /// The outbound traffic of each HLS session. MediaMTX lists a session, and counts bytes for it, for 45 s after its
+    /// player has left.
     players: BTreeMap<String, Flow>,
-    /// Bits per second that are counted so, and go to nobody.
+    /// The bits per second that MediaMTX counts for HLS sessions whose players have left.
     unplayed: u64,
     last: Option<(Mono, u64, u64)>,
     inbound: Option<Bitrate>,
     outbound: Option<Bitrate>,
-    /// By session, as last seen, and of all there ever were.
+    /// The last seen count of discarded packets for each session.
     discarded: BTreeMap<String, u64>,
     discarded_total: u64,
 }
@@ -43,15 +46,15 @@ pub struct Traffic {
 struct Flow {
     looked: Mono,
     bytes: u64,
-    /// When its bytes were last seen to have grown.
+    /// When the byte counter last increased.
     grew_at: Option<Mono>,
-    /// One of those times, and how many bytes there were: the next rate counts from here.
+    /// The time and byte count from which the next rate is measured.
     counted: Option<(Mono, u64)>,
-    /// How long it is silent by habit, as far as somebody looked meanwhile.
+    /// The usual gap between bursts of data, as far as the samples show it.
     pause: Duration,
-    /// Bits per second; begins anew when the stream flows again.
+    /// The moving average in bits per second. It restarts after a stall.
     mean: Option<f64>,
-    /// The mean as it was said last.
+    /// The last reported value of the average.
     bitrate: Option<Bitrate>,
 }
 
@@ -69,13 +72,14 @@ impl Traffic {
         self.paths.retain(|_, path| path.looked == at);
         self.look_at_players(sample);
         self.count_discarded(sample);
-        // Each session's bytes would double those of a path with many readers; the path counts both directions.
+        // Sum the paths rather than the sessions. Paths count both directions, so adding sessions would count bytes
+        // twice.
         let inbound: u64 = sample.paths.iter().map(|path| path.inbound_bytes).sum();
         let outbound: u64 = sample.paths.iter().map(|path| path.outbound_bytes).sum();
         match self.last {
             Some((then, _, _)) if at.since(then) < RATE_OVER => {}
             Some((then, inbound_then, outbound_then)) => {
-                // A path that closed takes its bytes along, so a sum can shrink: that look says nothing.
+                // The sum shrinks when a path closes. Keep the previous rate in that case.
                 let rate =
                     |now: u64, then_bytes: u64| Some(Bitrate::from_bytes(now.checked_sub(then_bytes)?, at.since(then)));
                 self.inbound = rate(inbound, inbound_then).or(self.inbound);
@@ -97,7 +101,7 @@ impl Traffic {
         self.unplayed = gone.filter_map(|session| self.bitrate(&session.path)).map(|rate| rate.0).sum();
     }
 
-    /// A session's count goes with it, so what each added is kept here.
+    /// Accumulates discarded packets, because MediaMTX drops a session's counter when the session ends.
     fn count_discarded(&mut self, sample: &ServerSample) {
         let before = std::mem::take(&mut self.discarded);
         for session in sample.sessions.iter().filter(|session| session.discarded_packets > 0) {
@@ -107,19 +111,19 @@ impl Traffic {
         }
     }
 
-    /// MediaMTX is away or has restarted: no rate is known. Cameras keep their habits.
+    /// Clears all rates because MediaMTX is down or has restarted. Each camera's usual gap is kept.
     pub fn forget(&mut self) {
         let mut paths = std::mem::take(&mut self.paths);
         for path in paths.values_mut() {
-            // Whatever it counts next is less.
+            // `u64::MAX` makes the next sample look like a counter reset.
             *path = Flow { pause: path.pause, ..Flow::new(path.looked, u64::MAX) };
         }
-        // Sessions outlive a look that fails: what they have discarded is not to be counted once more.
+        // Sessions survive a failed sample, so keep their counts to avoid adding them twice.
         let discarded = std::mem::take(&mut self.discarded);
         *self = Self { discarded, discarded_total: self.discarded_total, paths, ..Self::default() };
     }
 
-    /// Packets that readers were too slow for, since this agent started.
+    /// Returns the packets discarded for slow readers since this agent started.
     pub const fn discarded_packets(&self) -> u64 {
         self.discarded_total
     }
@@ -136,12 +140,13 @@ impl Traffic {
         self.paths.get(path)?.bitrate
     }
 
-    /// Whether this session's reader is still there, as far as bytes tell.
+    /// Whether the session still has a player, judging by its byte counter.
     pub fn plays(&self, session: &SessionSample, now: Mono) -> bool {
         self.players.get(&session.id).is_none_or(|player| player.flows(now))
     }
 
-    /// The same for whoever counts how many there are, and cuts nobody off who comes back.
+    /// Whether the session counts as load. The timeout is shorter than in `plays`, because a wrong answer here
+    /// disconnects no client.
     pub fn counts(&self, session: &str, now: Mono) -> bool {
         self.players.get(session).is_none_or(|player| player.flows_within(now, LEFT_AFTER))
     }
@@ -167,7 +172,7 @@ impl Flow {
 
     fn look(&mut self, at: Mono, bytes: u64) {
         if bytes < self.bytes {
-            // The path was made anew.
+            // The counter was reset because the path was recreated.
             let Self { pause, mean, bitrate, .. } = *self;
             *self = Self { pause, mean, bitrate, ..Self::new(at, bytes) };
             return;
@@ -183,9 +188,10 @@ impl Flow {
         }
     }
 
-    /// From growth to growth, so that a camera which sends in bursts has one rate. A burst may be seen to grow twice.
+    /// Measures the rate from one increase to the next, so that a camera that sends in bursts has a steady rate. One
+    /// burst may span two samples.
     fn count(&mut self, at: Mono, flowed: bool, silent: Duration) {
-        // It is no longer 0, and not known yet.
+        // The stream has resumed, so its rate is unknown rather than zero.
         self.bitrate = self.bitrate.filter(|said| said.0 > 0);
         let Some((then, bytes)) = self.counted else {
             self.counted = Some((at, self.bytes));
@@ -239,12 +245,13 @@ mod tests {
         assert_eq!((traffic.inbound(), traffic.bitrate("cam1")), (None, None));
         look(&mut traffic, 1000, 125_000);
         assert_eq!((traffic.inbound(), traffic.outbound()), (Some(Bitrate(1_000_000)), Some(Bitrate(2_000_000))));
-        assert_eq!(traffic.bitrate("cam1"), None, "it may be the end of a burst");
+        assert_eq!(traffic.bitrate("cam1"), None, "the first increase may be the end of a burst");
         look(&mut traffic, 2000, 250_000);
         assert_eq!(traffic.bitrate("cam1"), Some(Bitrate(1_000_000)));
     }
 
-    /// What is said of a camera that sends so many bytes at once every so many seconds, and how long it took until it flowed for good.
+    /// Simulates a camera that sends `bytes` every `every` seconds. Returns the reported bit rates and the seconds
+    /// until the stream flowed steadily.
     fn by_habit(traffic: &mut Traffic, from: u64, every: u64, bytes: u64) -> (BTreeSet<Option<Bitrate>>, u64) {
         let (mut said, mut still_at) = (BTreeSet::new(), from);
         for second in from..from + 20 * every {
@@ -264,14 +271,14 @@ mod tests {
         for (every, bytes, rate) in [(6, 1_200_000, 1_600_000), (20, 50_000, 20_000)] {
             let mut traffic = Traffic::default();
             let said = by_habit(&mut traffic, 0, every, bytes);
-            assert_eq!(said, ([Some(Bitrate(rate))].into(), 2 * every), "known from its second time on");
-            // It connects anew, and then MediaMTX is started again.
+            assert_eq!(said, ([Some(Bitrate(rate))].into(), 2 * every), "the gap is learned at the second burst");
+            // The camera reconnects, and later MediaMTX restarts.
             let again = by_habit(&mut traffic, 20 * every, every, bytes);
-            assert_eq!(again, ([Some(Bitrate(rate))].into(), every), "from its first time on");
+            assert_eq!(again, ([Some(Bitrate(rate))].into(), every), "the gap is remembered");
             traffic.forget();
             assert_eq!(traffic.bitrate("cam1"), None);
             assert_eq!(by_habit(&mut traffic, 40 * every, every, bytes).1, every);
-            assert!(!traffic.flows("cam1", at(63 * every * 1000)), "it is gone");
+            assert!(!traffic.flows("cam1", at(63 * every * 1000)), "the camera has stopped");
         }
     }
 
@@ -279,7 +286,8 @@ mod tests {
     fn a_streams_bit_rate_is_said_when_it_has_changed_and_not_at_each_key_frame() {
         let mut traffic = Traffic::default();
         let (mut bytes, mut said) = (0, Vec::new());
-        // 1.4 and 0.6 Mbit/s in turn for a minute, then twice as much, then nothing, then as in the beginning.
+        // The rate alternates between 1.4 and 0.6 Mbit/s for a minute, then doubles, then stops, then returns to the
+        // first rate.
         for second in 0..200 {
             look(&mut traffic, second * 1000, bytes);
             said.push(traffic.bitrate("cam1").map_or(0, |rate| rate.0));
@@ -289,7 +297,7 @@ mod tests {
         let steady = said[20];
         assert!((800_000..1_200_000).contains(&steady), "{steady}");
         assert!(said[20..=60].iter().all(|rate| *rate == steady), "{said:?}");
-        assert!(said[63] > steady, "within three looks: {said:?}");
+        assert!(said[63] > steady, "the change is reported within three samples: {said:?}");
         assert!((1_600_000..2_400_000).contains(&said[119]), "{said:?}");
         assert!(said[126..=180].iter().all(|rate| *rate == 0), "{said:?}");
         assert!(said[182] > 0, "{said:?}");
@@ -299,7 +307,7 @@ mod tests {
     fn a_stream_whose_bytes_stand_still_does_not_flow() {
         let mut traffic = Traffic::default();
         look(&mut traffic, 0, 10);
-        assert!(!traffic.flows("cam1", at(0)), "one look proves nothing");
+        assert!(!traffic.flows("cam1", at(0)), "one sample is not enough");
         look(&mut traffic, 1000, 20);
         assert!(traffic.flows("cam1", at(1000)));
         look(&mut traffic, 7000, 20);
@@ -322,7 +330,7 @@ mod tests {
         };
         let (mut plays, mut counted, mut outbound) = (Vec::new(), Vec::new(), Vec::new());
         for second in 0..50 {
-            // 1 Mbit/s for each of three, as MediaMTX counts it.
+            // MediaMTX counts 1 Mbit/s for each of the three sessions.
             let path = PathSample {
                 name: "cam1".into(),
                 inbound_bytes: second * 125_000,
@@ -341,7 +349,7 @@ mod tests {
         assert_eq!(plays.iter().rposition(|[_, left, _]| *left), Some(24));
         assert!(plays[20..].iter().all(|[_, _, seldom]| *seldom), "{plays:?}");
         assert_eq!((outbound[22], outbound[40]), (3_000_000, 2_000_000));
-        assert_eq!(counted.iter().rposition(|counts| *counts), Some(21), "as load for less");
+        assert_eq!(counted.iter().rposition(|counts| *counts), Some(21), "the session stops counting as load sooner");
     }
 
     #[test]
@@ -367,7 +375,7 @@ mod tests {
             traffic.look(&ServerSample { sessions: vec![session("c", 4)], ..ServerSample::default() });
             traffic.forget();
         }
-        assert_eq!(traffic.discarded_packets(), 10, "a session outlives a look that fails, and counts once");
+        assert_eq!(traffic.discarded_packets(), 10, "a session that survives a failed sample is counted once");
     }
 
     #[test]

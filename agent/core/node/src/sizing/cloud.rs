@@ -1,10 +1,10 @@
-//! This node and the machines of its cloud. Whatever lists, launches or ends any is asked for here, by one of four, each with its
-//! own permission ([`Asker`]). The hooks of this node's own machine are answered by `node/machine`.
+//! Coordinates all cloud calls that list, launch or terminate instances. Four components make such calls, each with its
+//! own permission ([`Asker`]). The lifecycle hooks of this node's own instance are handled in the `machine` module.
 //!
 //! ```text
-//!  a decision: how many, of whom? ------> Growing ----------+
-//!  dead and hopeless machines ----------> Replacing, by it  +--> Calls --> the cloud
-//!  a role without a node that leads ----> LeaderlessRole ---+
+//!  scaling decision --------------------> Growing ----------+
+//!  dead or unhealthy instances ---------> Replacing --------+--> Calls --> the cloud
+//!  other role has no live node ---------> LeaderlessRole ---+
 //!  this node, drained ------------------> Ending -----------+
 //! ```
 
@@ -39,18 +39,18 @@ pub struct Cloud {
     pub replacing: Replacing,
     pub silent: SilentAgents,
     pub leaderless: LeaderlessRole,
-    /// `None` where no cloud started this node.
+    /// Terminates this node's own instance after a drain. `None` if the node is not on a cloud instance.
     own_end: Option<Ending>,
 }
 
-/// What this node may do now.
+/// What this node is currently allowed to request from the cloud.
 #[derive(Debug)]
 pub struct Permission {
     pub duty: Duty,
-    /// The orchestrator is only on trial.
+    /// Whether the orchestrator is in dry-run mode.
     pub is_dry: bool,
     pub terms: Terms,
-    /// Of this node's own machine.
+    /// What happens to this node's own instance after a drain.
     pub when_drained: WhenDrained,
 }
 
@@ -66,27 +66,28 @@ impl Cloud {
         }
     }
 
-    /// Instances that launch and have no agent yet, as the engine counts nodes.
+    /// Returns the instances that are launching and have no agent yet, as nodes for the scaling engine.
     pub fn launching(&self, view: View<'_>) -> Vec<NodeView> {
         self.growing.launching(view.now.mono, &known_instances(view))
     }
 
-    /// Whether the cloud would not let this instance go, as one that is in no group; while that cannot be listed as a whole, it is not
-    /// known to.
+    /// Whether the cloud may refuse to terminate this instance. That is assumed if the instance is not in the group's
+    /// listing, or there is no complete listing.
     pub fn keeps(&self, now: Mono, instance: &InstanceId) -> bool {
         let is_listed = self.growing.group(now).is_some_and(|group| group.instance(instance).is_some());
         !is_listed || self.growing.keeps(instance).is_some()
     }
 
-    /// For the health report of this node, where a successor reads what it ordered.
+    /// Returns the replaced and terminating instances for this node's health report, from which the next orchestrator
+    /// learns about them.
     pub fn machines(&self, now: Mono) -> OthersMachines {
         let listed = self.growing.group(now).into_iter().flat_map(|group| &group.instances);
         let ending = listed.filter(|instance| !instance.counts()).map(|instance| instance.id.clone());
         OthersMachines { replaced: self.replacing.replacer.ordered_lately(now), ending: ending.collect() }
     }
 
-    /// After a decision of `orchestrator`: so many nodes are to serve or to launch; `None` where nothing is to be done (a
-    /// pause, a trial run).
+    /// Sets the target number of serving and launching nodes after a decision. `size` is `None` during a pause or a dry
+    /// run.
     pub fn aim(&mut self, view: View<'_>, size: Option<u32>, decision: &Decision, orchestrator: &Orchestrator) {
         let seat = |member: &Member| Seat::of(member, orchestrator.counts(&member.peer.node));
         let goal = size.map(|size| Goal {
@@ -100,7 +101,7 @@ impl Cloud {
         self.growing.aim(goal);
     }
 
-    /// What the cloud does not do as it was asked, and what becomes of its machines.
+    /// Returns notes about failed cloud requests and about instances that are kept or replaced.
     pub fn notes(&self, view: View<'_>, steered: &Steered) -> Vec<Note> {
         let mut notes = self.growing.notes(view.now.mono);
         if steered.none_may_go {
@@ -115,7 +116,7 @@ impl Cloud {
         notes
     }
 
-    /// Asks for all that is wanted now and allowed.
+    /// Issues all cloud requests that are currently needed and permitted.
     pub fn turn(&mut self, view: View<'_>, may: &Permission, paused: impl Fn(Role) -> bool, out: &mut Outbox) {
         let now = view.now.mono;
         while let Some((by, call)) = self.calls.overdue(now) {
@@ -153,7 +154,8 @@ impl Cloud {
         leaderless.turn(view, acts && !paused(leaderless.role), may.terms, seen, calls, out);
     }
 
-    /// Why the cloud does not let this node's own instance end, if that is the answer.
+    /// Handles the result of a cloud call. Returns the reason if the cloud refused to terminate this node's own
+    /// instance.
     pub fn answered(&mut self, now: Mono, number: u64, answer: Result<CloudAnswer, CloudError>) -> Option<String> {
         let (by, call) = self.calls.answered(number)?;
         self.hear(now, by, call, answer)
@@ -175,23 +177,23 @@ impl Cloud {
     }
 
     pub fn term_checked(&mut self, now: Mono, number: u64, answer: FencedAnswer) {
-        // One of them has asked.
+        // Only the component that sent this request acts on the answer.
         self.leaderless.term_checked(now, number, &answer);
         self.growing.term_checked(now, number, answer);
     }
 
-    /// The cloud was told to end this node, and has not refused.
+    /// Whether this node has asked the cloud to terminate its instance and has not been refused.
     pub fn ends_now(&self) -> bool {
         self.own_end.as_ref().is_some_and(|end| end.is_under_way(&self.calls))
     }
 
-    /// Whether this node's own instance ends once it is drained.
+    /// Whether this node terminates its own instance after a drain.
     pub const fn ends_drained(&self) -> bool {
         self.own_end.is_some()
     }
 }
 
-/// What an orchestrator may ask of the cloud.
+/// Returns the authority under which this node may resize the group, if any.
 fn mandate(now: Mono, duty: &Duty) -> Option<Mandate> {
     match duty {
         Duty::Acting { token, valid_for } => Some(Mandate::Term { token: *token, until: now + *valid_for }),
@@ -200,7 +202,7 @@ fn mandate(now: Mono, duty: &Duty) -> Option<Mandate> {
     }
 }
 
-/// Of all nodes of this role that gossip knows, in whatever state.
+/// Returns the instances of all known nodes of this role, in any state.
 fn known_instances(view: View<'_>) -> BTreeSet<InstanceId> {
     view.fleet.everyone_of(view.role()).filter_map(Member::instance).cloned().collect()
 }

@@ -1,7 +1,8 @@
-//! What operators decide over the orchestrators' heads: a role is paused, its machines are replaced, a node is kept.
+//! Operator overrides of autoscaling: pausing a role, replacing all its instances, and protecting a node.
 //!
-//! Pause and replacement are each a register with a version, which every agent keeps on disk and passes on by gossip; the newest wins. So it
-//! holds whoever leads, needs no Redis, and survives a fleet that is stopped and started.
+//! Pause and replacement are versioned registers. Every agent saves them to disk and gossips them, and the newest
+//! version wins. They therefore survive a change of orchestrator and a restart of the whole fleet, and do not need
+//! Redis.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,27 +16,28 @@ use crate::Now;
 use crate::effect::Effect;
 use crate::outbox::Outbox;
 
-/// A reason is kept in gossip and on disk; what is longer is cut.
+/// The maximum length of an operator's reason, which is gossiped and saved. Longer text is truncated.
 const WHY_BYTES: usize = 500;
 
-/// Images of earlier orders that are remembered: orders go into gossip.
+/// The maximum number of old images carried over from earlier replacement commands, which limits the size of the
+/// gossip.
 const IMAGES_KEPT: usize = 100;
 
-/// Who hears others for so long knows of all orders that were there before it.
+/// After this long in contact with peers, a new node is assumed to know every command issued before it joined.
 const JOINED_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub struct Controls {
     registers: BTreeMap<Role, Control>,
-    /// This node is not to be drained by a plan.
+    /// Whether this node is protected from drains by plan.
     protected: bool,
-    /// The last order to replace machines that was there when this one joined; `None` until it has.
+    /// The version of the last replacement command when this node joined. `None` until the node has joined.
     joined_after: Option<u64>,
     hears_since: Option<Mono>,
     changed: bool,
 }
 
-/// What is on disk.
+/// The controls as they are saved to disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SavedControls {
@@ -46,22 +48,22 @@ pub struct SavedControls {
 }
 
 impl Controls {
-    /// `was_here`: this machine has belonged to the fleet before.
+    /// Restores the saved controls. `was_here` means that this machine has been in the fleet before.
     pub fn new(saved: SavedControls, was_here: bool) -> Self {
         let SavedControls { protected, joined_after, .. } = saved;
-        // Before the first order nothing is kept of it.
+        // `joined_after` is not saved until there has been a replacement command.
         let joined_after = joined_after.or(was_here.then_some(0));
         let mut controls = Self { protected, joined_after, ..Self::default() };
         saved.controls.iter().for_each(|control| controls.hear(control));
         controls
     }
 
-    /// The order that pauses this role now.
+    /// Returns the control that pauses this role, if it is paused.
     pub fn paused(&self, role: Role) -> Option<&Control> {
         self.registers.get(&role).filter(|control| control.paused)
     }
 
-    /// The newest order for this role.
+    /// Returns the latest control for this role.
     pub fn of(&self, role: Role) -> Option<&Control> {
         self.registers.get(&role)
     }
@@ -70,12 +72,13 @@ impl Controls {
         self.protected
     }
 
-    /// The last order to replace all machines of this role.
+    /// Returns the last command to replace all instances of this role.
     pub fn renewal(&self, role: Role) -> Option<&Renewal> {
         self.of(role)?.renewal.as_ref()
     }
 
-    /// Until this machine has joined it is newer than any order.
+    /// Returns the last replacement version that predates this node. A node that has not joined yet counts as newer
+    /// than any command.
     pub fn joined_after(&self) -> u64 {
         self.joined_after.unwrap_or(u64::MAX)
     }
@@ -84,7 +87,8 @@ impl Controls {
         self.renewal(role).map_or(0, |renewal| renewal.version)
     }
 
-    /// An agent of before there were renewals passes on a pause without one: so each register has its own say.
+    /// Merges a control. Pause and replacement are merged separately, because older agents forward a pause without the
+    /// replacement.
     fn hear(&mut self, control: &Control) {
         let Some(known) = self.registers.get_mut(&control.role) else {
             self.registers.insert(control.role, control.clone());
@@ -108,17 +112,17 @@ impl Controls {
         SavedControls { controls, protected: self.protected, joined_after: self.joined_after }
     }
 
-    /// Somebody pauses or resumes a role through this agent.
+    /// Pauses or resumes a role in response to a request to this agent.
     pub fn order(&mut self, now: Now, me: &NodeId, order: ControlOrder, paused: bool) {
         let version = self.of(order.role).map_or(0, |known| known.version).saturating_add(1);
         let (by, why) = (me.clone(), cut(order.why));
         self.hear(&Control { role: order.role, paused, version, by, why, at: now.wall, renewal: None });
     }
 
-    /// Somebody wants all machines of a role replaced, or no more of them for now. `own`: the role of this node.
+    /// Starts, stops or continues the replacement of all instances of a role. `own` is this node's role.
     pub fn renew(&mut self, now: Now, me: &NodeId, own: Role, order: RenewalOrder, fleet: &Fleet) {
         let RenewalOrder { role, step, image, why } = order;
-        // Who takes the order was there before it.
+        // The node that receives the command predates it.
         let last = self.last_renewal(own);
         self.joined_after.get_or_insert(last);
         let known = self.renewal(role);
@@ -126,7 +130,7 @@ impl Controls {
         let (since, old_images) = match step {
             RenewalStep::Begin => {
                 let seen = fleet.everyone_of(role).filter_map(Member::image);
-                // Nobody sees what waits in a warm pool: what was old before is old.
+                // Keep the images that were already old, because instances in a warm pool are not visible.
                 let before = known.and_then(|known| known.old_images.as_ref()).into_iter().flatten().take(IMAGES_KEPT);
                 (version, image.map(|new| seen.chain(before).filter(|image| **image != new).cloned().collect()))
             }
@@ -148,7 +152,7 @@ impl Controls {
         self.protected = protected;
     }
 
-    /// `own`: the role of this node.
+    /// Merges the controls that peers gossip. `own` is this node's role.
     pub fn hear_all(&mut self, now: Mono, own: Role, fleet: &Fleet) {
         for control in fleet.others().flat_map(|member| member.peer.controls.iter()) {
             self.hear(control);
@@ -163,7 +167,7 @@ impl Controls {
         }
     }
 
-    /// On disk first, then to the others.
+    /// Saves changed controls to disk and then gossips them.
     pub fn publish(&mut self, out: &mut Outbox) {
         if std::mem::take(&mut self.changed) {
             let saved = self.saved();
@@ -201,6 +205,6 @@ mod tests {
         };
         assert_eq!(order("b", "a"), [image("a")].into());
         assert_eq!(order("c", "b"), [image("a"), image("b")].into(), "a machine with image a may wait in a warm pool");
-        assert_eq!(order("a", "c"), [image("b"), image("c")].into(), "back to the first");
+        assert_eq!(order("a", "c"), [image("b"), image("c")].into(), "rolling back to the first image");
     }
 }

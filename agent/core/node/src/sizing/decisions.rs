@@ -1,7 +1,7 @@
-//! The decisions that this node made as an orchestrator, kept so that "why?" and "why not?" have an answer.
+//! A log of this node's decisions as orchestrator, which lets operators see why it did or did not scale.
 //!
-//! Most decisions are the same as the one before: such a run is one entry, with a count, its first and last time, and
-//! the figures of the last.
+//! Most decisions repeat the previous one. A run of repeats is stored as one entry with a count, its first and last
+//! times, and the latest metrics.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::Discriminant;
@@ -15,27 +15,27 @@ use mtxfleet_wire::{
     Role, Token, UnixMillis,
 };
 
-/// Entries kept: some hours, as decisions go.
+/// The maximum number of entries, which typically covers several hours.
 const KEPT: usize = 200;
 
-/// Entries in the report for the other agents, and how long its JSON may be; a report has some 8 kB.
+/// The maximum number of entries in the gossiped report. A typical report is about 8 kB.
 const REPORTED: usize = 10;
 const REPORTED_BYTES: usize = 24_000;
 
-/// A run that only gets longer is gossiped again this often.
+/// How often the report is gossiped while the last decision only repeats.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
-/// Under which circumstances a decision was made.
+/// The circumstances in which a decision was made.
 #[derive(Debug)]
 pub struct DecisionContext<'a> {
     pub role: Role,
     pub by: &'a NodeId,
-    /// Of the term; `None` without one.
+    /// The orchestrator's fencing token. `None` if it holds no term.
     pub token: Option<Token>,
     pub at: UnixMillis,
     pub effect: DecisionEffect,
     pub metrics: &'a [MetricRule],
-    /// Reasons beside those of the engine.
+    /// Explanations in addition to the engine's own reasons.
     pub notes: Vec<Note>,
 }
 
@@ -54,7 +54,7 @@ pub struct DecisionLog {
     entries: VecDeque<Entry>,
     number: u64,
     totals: BTreeMap<(String, &'static str), u64>,
-    /// There is an entry that was not reported.
+    /// Whether there is an entry that has not been gossiped yet.
     fresh: bool,
     reported: Option<Mono>,
 }
@@ -65,7 +65,7 @@ struct Entry {
     kind: Kind,
 }
 
-/// What two decisions in a row must share to be one entry.
+/// The fields that two consecutive decisions must share to be merged into one entry.
 #[derive(Debug, PartialEq)]
 struct Kind {
     epoch: Option<u64>,
@@ -79,7 +79,7 @@ struct Kind {
 }
 
 impl DecisionLog {
-    /// Gives the entry back that it began, when it is not as the one before.
+    /// Records a decision. Returns the new entry, or `None` if the decision repeats the previous one.
     pub fn take(&mut self, made: &DecisionContext<'_>, steered: &Steered) -> Option<&DecisionView> {
         let decision = &steered.decision;
         let outcome = decision.outcome;
@@ -133,17 +133,17 @@ impl DecisionLog {
         self.entries.back().map(|entry| &*entry.view)
     }
 
-    /// The oldest first.
+    /// Returns the entries, oldest first.
     pub fn views(&self) -> impl Iterator<Item = &Arc<DecisionView>> {
         self.entries.iter().map(|entry| &entry.view)
     }
 
-    /// Decisions since the agent started, by rule and outcome.
+    /// Returns the decision counts by rule and outcome since the agent started.
     pub fn totals(&self) -> Vec<(String, &'static str, u64)> {
         self.totals.iter().map(|((rule, outcome), count)| (rule.clone(), *outcome, *count)).collect()
     }
 
-    /// What the other agents are to hear, when that is due.
+    /// Returns the report to gossip, if one is due.
     pub fn report(&mut self, now: Mono, made: &DecisionContext<'_>) -> Option<DecisionsReport> {
         let due = self.fresh || self.reported.is_none_or(|at| now.since(at) >= REPORT_EVERY);
         if !due || self.entries.is_empty() {
@@ -164,18 +164,18 @@ impl DecisionLog {
     }
 }
 
-/// One line for each that is not as the one before.
+/// Writes a log line for a decision that differs from the previous one.
 pub fn log(decision: &DecisionView) {
     let DecisionView { role, number, rule, wanted, .. } = decision;
     let what = match decision.outcome {
         OutcomeView::Nothing => "to do nothing".to_owned(),
         OutcomeView::Grow { cancel, launch } => {
-            format!("to launch {launch} node(s), and to put {cancel} back into service")
+            format!("to launch {launch} node(s) and return {cancel} to service")
         }
         OutcomeView::Shrink { drain } => format!("to drain {drain} node(s)"),
     };
-    let only = if decision.effect == DecisionEffect::Live { "" } else { ", which is not carried out as it stands" };
-    let victims = decision.victims.iter().map(|victim| format!("{} goes, since {}", victim.node, victim.why));
+    let only = if decision.effect == DecisionEffect::Live { "" } else { " (not applied as decided)" };
+    let victims = decision.victims.iter().map(|victim| format!("draining {} because {}", victim.node, victim.why));
     let why: Vec<String> = decision.reasons.iter().cloned().chain(victims).collect();
     tracing::info!(%role, number, rule, wanted, effect = ?decision.effect, "decided {what}{only}: {}", why.join("; "));
 }

@@ -1,13 +1,14 @@
-//! What an orchestrator writes to the registry: carried out only while its term is the latest.
+//! An orchestrator's writes to the registry. They carry a fencing token, and Redis applies them only while that term is
+//! the latest.
 
 use mtxfleet_wire::{Role, Token};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FencedWrites {
-    /// Comes back with the answer. `None`: nobody waits for that.
+    /// The request number, which is returned with the answer. `None` if the answer is not needed.
     pub number: Option<u64>,
     pub role: Role,
     pub token: Token,
-    /// As JSON, for the log of decisions. `None`: it is only asked whether the term is the latest.
+    /// The decision to log, as JSON. If `None`, the request only checks that the term is still the latest.
     pub decision: Option<String>,
 }

@@ -1,10 +1,11 @@
-//! A role of which no node is left to lead it has nobody to replace its dead machines. Whoever acts for the other role then does
-//! that, by the same rules, and nothing else, until the first of its nodes lives.
+//! Replaces the dead instances of a role that has no node left to orchestrate it. The orchestrator of the other role
+//! does this by the usual rules until one of the role's nodes is alive. It makes no other decisions for that role.
 //!
-//! It holds the lease of that role meanwhile: nodes that are well, and only not heard here, hold it themselves, and keep it, or do not
-//! reach the registry. Cut off with those of this node's role they could serve; so while half of these are silent, too, the network is
-//! doubted. Otherwise all that are silent are dead, however many, also where this node is the only one left: the lease stands for the
-//! word of another. Before it ends a machine it asks whether its term is still the latest, as any orchestrator does.
+//! It first takes the role's lease. Healthy nodes that are merely invisible to it would either hold that lease or be
+//! unable to reach the registry. Such nodes could still be serving in a partition, so a partition is suspected while
+//! half of this node's own role is silent too. Otherwise all silent nodes count as dead, even if this node is the only
+//! survivor, because the lease replaces confirmation by a peer. Like any orchestrator, it checks that its term is the
+//! latest before it terminates an instance.
 
 use std::time::Duration;
 
@@ -25,18 +26,19 @@ use crate::outbox::Outbox;
 
 const LIST_EVERY: Duration = Duration::from_secs(5);
 
-/// Between two instances that are ended, or two tries at one: it takes the cloud a while to show.
+/// The minimum interval between termination requests, because the cloud takes a while to show their effect.
 const END_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub struct LeaderlessRole {
     pub role: Role,
     replacer: Replacer,
-    /// Its dead were heard of; gossip forgets them before their machines are replaced, perhaps.
+    /// Whether the role has lost all its nodes. This is latched because gossip may forget the dead nodes before their
+    /// instances are replaced.
     is_lost: bool,
-    /// Half of this node's own role fell silent with them.
+    /// Whether half of this node's own role went silent too, which suggests a network partition.
     is_split: bool,
-    /// The number of the last request, and when it was made.
+    /// The number and time of the last lease request.
     lease_asked: Option<(u64, Mono)>,
     lease: Option<Lease>,
     term: TermCheck,
@@ -46,7 +48,7 @@ pub struct LeaderlessRole {
     pub notes: Vec<Note>,
 }
 
-/// It allows calls from then, until then.
+/// A lease on the other role. It permits cloud calls between `from` and `until`.
 #[derive(Debug, Clone, Copy)]
 struct Lease {
     token: Token,
@@ -55,7 +57,7 @@ struct Lease {
 }
 
 impl LeaderlessRole {
-    /// Of a node of role `own`.
+    /// Creates the state with which a node of role `own` covers the other role.
     pub fn new(own: Role, settings: ReplaceSettings) -> Self {
         let role = match own {
             Role::Ingestion => Role::Distribution,
@@ -76,7 +78,7 @@ impl LeaderlessRole {
         }
     }
 
-    /// The role, where the registry has given its lease to this node, and all of its nodes are dead.
+    /// Returns the other role if this node holds its lease and all of its nodes count as dead.
     pub fn missed(&self, now: Mono) -> Option<Role> {
         let holds = self.lease.is_some_and(|lease| now >= lease.from && now < lease.until);
         (holds && !self.is_split).then_some(self.role)
@@ -89,21 +91,21 @@ impl LeaderlessRole {
             LeaseAnswer::Granted { epoch, wait } => Some(Lease {
                 token: Token { epoch: *epoch, run: settings.run },
                 from: asked + *wait,
-                // A clock may be slow by a fiftieth, as in the election.
+                // Allow for a clock that runs 2 % slow, as the election does.
                 until: asked + (ttl - ttl / 50),
             }),
             _ => None,
         };
     }
 
-    /// The answer to a question of its own; another changes nothing.
+    /// Handles the result of a term check. Results of other components' checks are ignored.
     pub fn term_checked(&mut self, now: Mono, number: u64, answer: &FencedAnswer) {
         if self.term.answered(now, number, answer) && matches!(answer, FencedAnswer::Superseded { .. }) {
             self.lease = None;
         }
     }
 
-    /// After a call that ends an instance the group is listed anew, whatever came of it.
+    /// Handles the result of a cloud call. After a termination request, the group is always listed again.
     pub fn answered(&mut self, now: Mono, answer: Result<CloudAnswer, CloudError>) {
         self.group = match answer {
             Ok(CloudAnswer::Group(group)) => Some(group),
@@ -112,8 +114,9 @@ impl LeaderlessRole {
         self.next_listing = now + LIST_EVERY;
     }
 
-    /// `may`: this node acts for its own role, for good, and an operator has not paused the other one. `seen`: the fleet as
-    /// an orchestrator judges it.
+    /// Issues the next lease or cloud request for the other role. `may` means that this node orchestrates its own role,
+    /// is not in dry-run mode, and the other role is not paused. `seen` returns the orchestrator's assessment of all
+    /// members.
     pub fn turn<'a>(
         &mut self,
         view: View<'a>,
@@ -160,10 +163,11 @@ impl LeaderlessRole {
         out.push(Effect::Cloud(calls.make(now, Asker::OtherRole, self.role, call, Some(until))));
     }
 
-    /// No node of the role lives that could lead it, and some that died were orchestrated, for good and not on trial.
+    /// Whether the role has no live node that could orchestrate it, and had an orchestrator that was not in dry-run
+    /// mode.
     fn has_nobody(&mut self, fleet: &Fleet) -> bool {
         let of_role = || fleet.others().filter(|member| member.is_of(self.role));
-        // Who hears nobody has only the registry to ask.
+        // A node without peers cannot get deaths confirmed, and relies on the lease instead.
         let is_alone = !fleet.hears_somebody();
         let is_gone = |member: &Member| member.liveness == Liveness::Dead || is_alone;
         let leads = |member: &Member| {
@@ -181,7 +185,8 @@ impl LeaderlessRole {
         self.is_lost
     }
 
-    /// Taking a lease that one holds renews it. It is not given back: the role's first node waits until it has run out.
+    /// Takes or renews the role's lease. The lease is never released, so the role's first new node waits until it
+    /// expires.
     fn hold_lease(&mut self, view: View<'_>, settings: &LeadershipSettings, terms: Terms, out: &mut Outbox) {
         let now = view.now.mono;
         if self.lease_asked.is_some_and(|(_, asked)| now.since(asked) < settings.lease_ttl / 4) {

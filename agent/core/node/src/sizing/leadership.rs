@@ -1,4 +1,5 @@
-//! Who decides for this node's role, and whose plans it obeys: the election of crate `leader`, joined to the node.
+//! Connects the `leader` crate's election to the node. The election determines which node orchestrates this role, and
+//! whose plans this node follows.
 
 use std::time::Duration;
 
@@ -13,13 +14,13 @@ use crate::outbox::Outbox;
 
 #[derive(Debug, Clone, Copy)]
 pub struct LeadershipSettings {
-    /// Of this run of the agent; drawn at random.
+    /// A random ID for this run of the agent.
     pub run: RunId,
-    /// Terms that were on disk at start.
+    /// The terms loaded from disk at startup.
     pub terms: Terms,
     /// Whether this node may become the orchestrator of its role.
     pub candidate: bool,
-    /// How long a lease lasts; 6 s.
+    /// How long a lease lasts. The default is 6 s.
     pub lease_ttl: Duration,
 }
 
@@ -36,7 +37,8 @@ impl Sizing {
         self.election.hear(now, &neighbours);
     }
 
-    /// One turn, with this node in `state`: what is asked of Redis, kept, and told.
+    /// Advances the election, and emits its lease requests, terms to save and gossip report. `state` is this node's
+    /// service state.
     pub fn elect(&mut self, now: Mono, state: NodeState, out: &mut Outbox) {
         out.extend(self.election.tick(now, state).into_iter().map(Effect::Lease));
         out.extend(self.election.to_save(now).map(Effect::SaveTerms));
@@ -46,7 +48,7 @@ impl Sizing {
         }
     }
 
-    /// The agent is about to stop: it gives back what another can take up at once.
+    /// Releases the lease before shutdown, so that another node can take over immediately.
     pub fn resign(&mut self, now: Mono, out: &mut Outbox) {
         out.extend(self.election.stop(now).into_iter().map(Effect::Lease));
         out.push(Effect::Publish(OwnReport::Terms(self.election.report(now))));

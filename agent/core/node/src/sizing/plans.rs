@@ -1,5 +1,5 @@
-//! The newest plan of each role, and whether this node carries its part of it out. A plan is kept also when who made it is
-//! gone.
+//! Keeps the newest plan of each role, and decides whether this node follows it. A plan stays in effect after its
+//! orchestrator has gone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ impl Plans {
         self.0.get(&role)
     }
 
-    /// None when a later term than its own has been heard of.
+    /// Returns the role's plan, unless a later term than the plan's is known.
     pub fn obeyed(&self, role: Role, election: &Election) -> Option<&Arc<Plan>> {
         self.of(role).filter(|plan| election.accepts(role, plan.token()))
     }
@@ -35,10 +35,10 @@ impl Plans {
             }
             let is_first = known.is_none();
             election.hear_token(plan.role, plan.token());
-            // One of a new term is obeyed once that term is on disk, some turns later.
+            // A plan from a new term is accepted once that term has been saved to disk, a few events later.
             let is_obeyed = election.accepts(plan.role, plan.token());
-            // Of a term that is over, passed on by a node that drains by it: who was started again, and leads by now, goes on
-            // from there.
+            // A draining node gossips the plan that started its drain, even from a past term. A restarted orchestrator
+            // continues from that plan.
             let is_past = election.terms().of(plan.role).is_some_and(|token| token.epoch > plan.id.epoch);
             if is_obeyed || is_first && is_past && drains_by(member, plan) {
                 self.0.insert(plan.role, Arc::clone(plan));

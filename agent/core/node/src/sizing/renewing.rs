@@ -1,8 +1,9 @@
-//! Which machines are to be replaced: those that their cloud takes back, those that were there when an operator ordered it, and
-//! those that came later and are of an old image, from a warm pool say.
+//! Selects the instances to replace in a rolling replacement. These are instances that the cloud is retiring, instances
+//! that existed when an operator requested the replacement, and later instances with an old image, for example from a
+//! warm pool.
 //!
-//! The latter only once one of another image has come. Until then nobody knows that the cloud's group has another, and where it has
-//! none, machines of the old one would take each other's place for ever.
+//! The last group is replaced only once an instance with another image has appeared. If the scaling group still
+//! launches the old image, replacement would otherwise never end.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +15,11 @@ use crate::View;
 
 #[derive(Debug, Default)]
 pub(super) struct Renewing<'a> {
-    /// To be replaced, and kept by nobody.
+    /// The unprotected nodes that still have to be replaced.
     pub left: BTreeSet<&'a NodeId>,
-    /// Of these, the ones that do not go for now, and why.
+    /// The nodes in `left` that currently decline to drain, with their reasons.
     postponed: Vec<(&'a NodeId, &'a str)>,
-    /// One that came later, and is of an old image.
+    /// A node that launched after the request but still has an old image.
     late: Option<(&'a NodeId, &'a ImageId)>,
 }
 

@@ -1,8 +1,7 @@
-//! This node as the orchestrator of its role: machines that are to be replaced, for whoever speaks to the cloud.
+//! Decides which failed instances to replace while this node is the orchestrator.
 //!
-//! `leader::health::replacement` decides; the cloud's group starts the next one by itself, since the end of an instance
-//! without decrement leaves its number as it is. A node that sees itself among those ordered, and whose server works, drains
-//! itself first.
+//! The rules are in `leader::health::replacement`. An instance is terminated without reducing the group's size, so the
+//! cloud launches its replacement. A node that is listed for replacement and still serves clients drains itself first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,7 +29,8 @@ impl Replacing {
         Self { replacer: Replacer::new(settings), judged: None, verdict: Replacements::default() }
     }
 
-    /// What other orchestrators of the role ordered, and operators want kept: to be heeded also by who does not lead yet.
+    /// Records the replacements that other orchestrators ordered and the nodes that operators protect. Every node does
+    /// this, since it may become the orchestrator.
     pub fn heed(&mut self, now: Mono, role: Role, fleet: &Fleet) {
         let of_role = fleet.others().filter(|member| member.is_of(role));
         let said = of_role.filter_map(|member| Some((member.sampled_at, member.health()?.replaced.as_slice())));
@@ -38,13 +38,13 @@ impl Replacing {
         self.replacer.note_kept(fleet.others());
     }
 
-    /// Nothing is replaced by this node any more; true when something was.
+    /// Stops replacing instances. Returns true if this node was evaluating replacements until now.
     pub fn rest(&mut self) -> bool {
         self.verdict = Replacements::default();
         self.judged.take().is_some()
     }
 
-    /// Instances to end now, the whole list; `None` when that was judged just now.
+    /// Returns all instances to terminate now, or `None` if it is too soon to evaluate again.
     pub fn judge<'a>(
         &mut self,
         view: View<'a>,
@@ -62,7 +62,8 @@ impl Replacing {
         }
         log_held(&self.verdict.held, &verdict.held);
         for stray in verdict.strays.difference(&self.verdict.strays) {
-            tracing::warn!(node = %stray, "its instance is not in the cloud's group: it serves, and nobody would end it");
+            tracing::warn!(node = %stray, "the node's instance is not in the cloud's scaling group; it serves clients but will never be \
+             terminated automatically");
         }
         self.verdict = verdict;
         Some(self.verdict.to_end())
@@ -77,12 +78,12 @@ pub fn say_replaced(view: View<'_>, instance: &InstanceId, why: &ReplaceReason, 
     out.announce_of(about, EventKind::NodeReplaced { instance: instance.clone(), why: why.to_string() });
 }
 
-/// Numbers in the reasons change; that one is held, and why, is said once.
+/// Logs each postponed replacement once per kind of reason, ignoring the numbers in the reason, which keep changing.
 fn log_held(before: &BTreeMap<String, (ReplaceReason, Postponed)>, now: &BTreeMap<String, (ReplaceReason, Postponed)>) {
     for (name, (reason, held)) in now {
         let kind = |held: &Postponed| std::mem::discriminant(held);
         if before.get(name).is_none_or(|(_, said)| kind(said) != kind(held)) {
-            tracing::warn!(name, "not replaced although {reason}: {held}");
+            tracing::warn!(name, "replacement postponed ({reason}): {held}");
         }
     }
 }

@@ -1,12 +1,14 @@
-//! Members that gossip has for dead while their servers go on: their agents are stopped for an upgrade, or cannot start.
+//! Handles members that gossip considers dead while their MediaMTX still runs, for example because the agent is being
+//! upgraded or cannot start.
 //!
-//! Whoever reads there still gets frames. So an orchestrator that has a cloud asks the server of each dead member, and takes one
-//! that answers for suspected: another is launched in its stead when that lasts, and its machine ends only when its agent has
-//! been silent for as long as one may take that never spoke. The other role's machines, which nothing is launched beside, never end
-//! while their servers answer.
+//! Readers of such a node still get frames. An orchestrator with a cloud therefore probes the RTSP server of each dead
+//! member, and treats a member that responds as only suspect. If that lasts, another node is launched. The instance is
+//! terminated only after the boot deadline. Instances of the other role are never terminated while their server
+//! responds, because this orchestrator launches nothing for that role.
 //!
-//! What such a server records goes to no archive, since its agent alone could upload it, and ends with its machine. To keep that for
-//! as long as it lasts would take a longer memory than gossip's. So it is said while there is time to start the agent.
+//! Only the agent uploads recordings, so such a node's recordings are lost when its instance is terminated. Gossip does
+//! not remember a dead node for long enough to wait indefinitely. The risk is therefore reported while there is still
+//! time to start the agent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,16 +19,17 @@ use mtxfleet_wire::{Liveness, Mono, NodeId, Role};
 use crate::effect::{CheckList, Effect};
 use crate::outbox::Outbox;
 
-/// Between two questions to one server.
+/// The interval between probes of one server.
 const ASK_EVERY: Duration = Duration::from_secs(2);
 
-/// Without an answer until then there is none: a question takes 2 s at most, and a second may pass before it.
+/// A server without a probe result after this long counts as down. A probe takes up to 2 s, and may start a second
+/// late.
 const UNKNOWN_FOR: Duration = Duration::from_secs(4);
 
 #[derive(Debug)]
 pub struct SilentAgents {
     role: Role,
-    /// A machine of this role has so long to be heard.
+    /// How long an instance of this role may run without contact from its agent.
     boot_deadline: Duration,
     asked: Option<Mono>,
     dead: BTreeMap<NodeId, DeadMember>,
@@ -35,7 +38,7 @@ pub struct SilentAgents {
 #[derive(Debug)]
 struct DeadMember {
     since: Mono,
-    /// What came of the last question.
+    /// Whether the server responded to the last probe.
     server_answers: Option<bool>,
 }
 
@@ -44,18 +47,18 @@ impl SilentAgents {
         Self { role, boot_deadline, asked: None, dead: BTreeMap::new() }
     }
 
-    /// Nobody acts on what is known of them.
+    /// Stops probing and discards the results, because this node is not the orchestrator.
     pub fn rest(&mut self) {
         (self.asked, self.dead) = (None, BTreeMap::new());
     }
 
-    /// With the tick.
+    /// Probes the servers of dead members when due. Called on every tick.
     pub fn ask(&mut self, now: Mono, fleet: &Fleet, out: &mut Outbox) {
         let server = |member: &Member| {
             let facts = member.peer.facts.as_ref()?;
             member.is_missed().then(|| (member.peer.node.clone(), facts.rtsp.clone()))
         };
-        // Whoever has the address now is another.
+        // If a live node now has the same address, a response would come from that node.
         let lives_at = |rtsp: &String| {
             let has = |member: &Member| member.peer.facts.as_ref().is_some_and(|facts| facts.rtsp == *rtsp);
             fleet.others().any(|member| member.liveness != Liveness::Dead && has(member))
@@ -87,7 +90,7 @@ impl SilentAgents {
         }
     }
 
-    /// A member as an orchestrator takes it.
+    /// Assesses a member for the orchestrator. A dead member whose server may still be running counts as suspect.
     pub fn judge<'a>(&self, now: Mono, member: &'a Member) -> Assessed<'a> {
         let seen = Assessed::new(member, now);
         if member.is_missed() && self.may_serve(now, member) {
@@ -106,7 +109,8 @@ impl SilentAgents {
         fleet.others().filter(waits).map(note).collect()
     }
 
-    /// False once it is known that nothing answers there, or nobody has spoken for it for too long.
+    /// Whether a dead member may still be serving. Returns false once its server fails to respond or its agent has been
+    /// silent for too long.
     fn may_serve(&self, now: Mono, member: &Member) -> bool {
         let Some(silent) = self.dead.get(&member.peer.node) else { return true };
         let patience = if member.is_of(self.role) { self.boot_deadline } else { Duration::MAX };

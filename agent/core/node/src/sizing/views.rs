@@ -1,4 +1,4 @@
-//! Both orchestrators as this node sees them, for people.
+//! Builds the orchestrator status of each role for the HTTP API and the command line.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use super::Sizing;
 use crate::View;
 use crate::verdict::stands;
 
-/// Decisions of each orchestrator that every agent shows.
+/// The number of recent decisions shown for each orchestrator.
 const SHOWN: usize = 10;
 
-/// A node, and its term where it has one.
+/// The orchestrator's node ID, and its epoch if it holds a term.
 type Leader = Option<(NodeId, Option<u64>)>;
 
 impl Sizing {
@@ -51,7 +51,7 @@ impl Sizing {
         }
     }
 
-    /// Whether anybody is known to orchestrate `role`.
+    /// Whether `role` is known to have an orchestrator.
     pub fn is_led(&self, view: View<'_>, role: Role) -> bool {
         let leader = if role == view.role() { self.own_standing(view).2 } else { heard_leader(view, role) };
         leader.is_some()
@@ -63,17 +63,18 @@ impl Sizing {
         match self.election.duty(view.now.mono) {
             Duty::Acting { token, .. } => (StandingView::Acting, String::new(), me(Some(token.epoch))),
             Duty::GrowOnly { token } => {
-                (StandingView::GrowOnly, "Redis is away".to_owned(), me(token.map(|token| token.epoch)))
+                (StandingView::GrowOnly, "Redis is unreachable".to_owned(), me(token.map(|token| token.epoch)))
             }
             Duty::Following { leader: Some(leader) } => {
                 (StandingView::Following, String::new(), Some((leader.node, Some(leader.token.epoch))))
             }
-            Duty::Following { leader: None } => (StandingView::Following, "nobody holds the lease".to_owned(), heard()),
+            Duty::Following { leader: None } => (StandingView::Following, "no node holds the lease".to_owned(), heard()),
             Duty::Idle(why) => (StandingView::Idle, why.to_string(), heard()),
         }
     }
 
-    /// Decisions of `role` that are known here, the newest last: all that this node made, and the last ones of others.
+    /// Returns the known decisions for `role`, oldest first: all that this node has logged, and the latest ones from
+    /// other nodes.
     pub fn decision_views(&self, fleet: &Fleet, role: Role) -> Vec<Arc<DecisionView>> {
         let others = fleet.others().filter_map(|member| member.peer.decisions.as_ref());
         let others = others.filter(|report| report.role == role).flat_map(|report| report.decisions.iter().cloned());
@@ -84,7 +85,7 @@ impl Sizing {
     }
 }
 
-/// Who holds the lease of `role`, as live nodes of that role say.
+/// Returns the lease holder of `role` according to that role's live nodes.
 fn heard_leader(view: View<'_>, role: Role) -> Leader {
     let of_role = |member: &&Member| member.is_of(role) && member.is_alive();
     let leases = view.fleet.others().filter(of_role).filter_map(|member| member.peer.terms.as_ref()?.lease.as_ref());

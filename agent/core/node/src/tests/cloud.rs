@@ -1,4 +1,4 @@
-//! A drained node and its instance.
+//! Tests what happens to a drained node's cloud instance.
 
 use mtxfleet_leader::cloud::{CloudAnswer, CloudAsk, CloudCall, CloudError};
 use mtxfleet_wire::{InstanceId, OrderedBy};
@@ -14,7 +14,7 @@ const RECORD: &str = r#"{"schema":1,"drain":"d","node":"me","reason":"","forced"
     "ended":2,"phases":[],"legs":[],"readers_disconnected":0,"viewers_left":0,"viewers_disconnected":0,
     "out_of_balancer_seconds":null}"#;
 
-/// Its agent was started again, and has heard of the whole fleet by now.
+/// Creates a restarted node that has been running long enough to know the whole fleet.
 fn settled(settings: NodeSettings, saved: Saved) -> World {
     let (mut world, _) = World::with(settings, Some(saved));
     world.after(5_000);
@@ -37,7 +37,7 @@ fn asked(effects: &[Effect]) -> Option<CloudAsk> {
 #[test]
 fn a_drained_instance_ends_itself_with_decrement_and_asks_until_it_is_heard() {
     let mut world = settled(in_a_cloud(Some("i-7")), drained());
-    let ask = asked(&world.apply(Event::Tick)).expect("at once");
+    let ask = asked(&world.apply(Event::Tick)).expect("termination is requested immediately");
     let instance = InstanceId::new("i-7").expect("valid");
     assert_eq!((&ask.call, ask.not_after), (&CloudCall::End { instance, decrement: true }, None));
     let answer = Err(CloudError::Throttled("slow down".into()));
@@ -51,12 +51,12 @@ fn a_drained_instance_ends_itself_with_decrement_and_asks_until_it_is_heard() {
 #[test]
 fn of_two_nodes_on_one_machine_the_last_to_leave_ends_it() {
     let (mut world, _) = World::with(in_a_cloud(Some("i-7")), Some(drained()));
-    assert_eq!(asked(&world.apply(Event::Tick)), None, "it has not heard who else is there");
+    assert_eq!(asked(&world.apply(Event::Tick)), None, "the node does not know yet whether it shares the instance");
     let mut beside = peer("me-too", Role::Ingestion);
     beside.facts.as_mut().expect("set").instance = Some(InstanceId::new("i-7").expect("valid"));
     world.apply(Event::Peers(vec![beside.clone()]));
     assert_eq!(asked(&world.after(60_000).apply(Event::Tick)), None);
-    beside.load.as_mut().expect("said").state = NodeState::Offline;
+    beside.load.as_mut().expect("the peer has a load report").state = NodeState::Offline;
     assert!(asked(&world.apply(Event::Peers(vec![beside]))).is_some());
 }
 
@@ -66,7 +66,7 @@ fn a_machine_stays_for_its_other_node_that_is_kept_or_whose_agent_is_started_aga
         let mut world = settled(in_a_cloud(Some("i-7")), drained());
         let mut beside = Peer { alive, ..peer("me-too", Role::Ingestion) };
         beside.facts.as_mut().expect("set").instance = Some(InstanceId::new("i-7").expect("valid"));
-        let load = beside.load.as_mut().expect("said");
+        let load = beside.load.as_mut().expect("the peer has a load report");
         (load.state, load.protected) = (state, protected);
         assert_eq!(asked(&world.apply(Event::Peers(vec![beside]))), None, "{state}");
     }
@@ -81,13 +81,13 @@ fn an_instance_whose_drain_was_to_keep_it_stays_also_after_its_agent_was_started
     assert_eq!(asked(&world.apply(Event::Tick)), None);
     assert_eq!(asked(&world.after(60_000).apply(Event::Tick)), None);
     assert_eq!(world.node.drain.state, NodeState::Offline);
-    assert!(world.node.load(world.now).protected, "nobody replaces it either");
+    assert!(world.node.load(world.now).protected, "the instance is not replaced either");
 }
 
 #[test]
 fn an_instance_that_the_cloud_keeps_is_back_in_service_and_says_why() {
     let mut world = settled(in_a_cloud(Some("i-7")), drained());
-    let ask = asked(&world.apply(Event::Tick)).expect("at once");
+    let ask = asked(&world.apply(Event::Tick)).expect("termination is requested immediately");
     let answer = Err(CloudError::Refused("the group is at its least".into()));
     let effects = world.apply(Event::CloudAnswered { number: ask.number, answer });
     assert_eq!(world.node.drain.state, NodeState::Active);
@@ -95,8 +95,8 @@ fn an_instance_that_the_cloud_keeps_is_back_in_service_and_says_why() {
         Effect::Announce(FleetEvent { what: EventKind::NodeStateChanged { why, .. }, .. }) => Some(why.as_str()),
         _ => None,
     });
-    assert_eq!(why, Some("the cloud does not let it end: the group is at its least"));
-    assert!(effects.contains(&Effect::Persist(None)), "it is not drained any more: {effects:?}");
+    assert_eq!(why, Some("the cloud refused to terminate the instance: the group is at its least"));
+    assert!(effects.contains(&Effect::Persist(None)), "the node is no longer drained: {effects:?}");
     assert_eq!(asked(&world.after(60_000).apply(Event::Tick)), None);
 }
 
@@ -105,7 +105,7 @@ fn one_drained_by_hand_that_the_cloud_keeps_stays_drained_until_an_operator_brin
     let by_hand = RECORD.replacen('{', r#"{"by_hand":true,"#, 1);
     let saved = Saved::Offline(Box::new(serde_json::from_str(&by_hand).expect("a record")));
     let mut world = settled(in_a_cloud(Some("i-7")), saved);
-    let ask = asked(&world.apply(Event::Tick)).expect("at once");
+    let ask = asked(&world.apply(Event::Tick)).expect("termination is requested immediately");
     let answer = Err(CloudError::Refused("the group is at its least".into()));
     world.apply(Event::CloudAnswered { number: ask.number, answer });
     assert_eq!(asked(&world.after(60_000).apply(Event::Tick)), None);
@@ -122,18 +122,18 @@ fn a_node_whose_instance_the_cloud_ends_by_itself_drains_at_once_however_few_are
     let mut listed = |world: &mut World, instance: &str| {
         let ending = vec![InstanceId::new(instance).expect("valid")];
         let health = mtxfleet_wire::HealthReport { ending, ..Default::default() };
-        orchestrator.load.as_mut().expect("said").health = Some(health);
+        orchestrator.load.as_mut().expect("the peer has a load report").health = Some(health);
         world.apply(Event::Peers(vec![orchestrator.clone()]));
         world.node.drain.state
     };
-    assert_eq!(listed(&mut world, "i-8"), NodeState::Active, "another's");
+    assert_eq!(listed(&mut world, "i-8"), NodeState::Active, "a different instance is terminating");
     assert_eq!(listed(&mut world, "i-7"), NodeState::Draining);
 }
 
 #[test]
 fn a_node_whose_instance_the_cloud_is_ending_is_not_brought_back() {
     let mut world = settled(in_a_cloud(Some("i-7")), drained());
-    let ask = asked(&world.apply(Event::Tick)).expect("at once");
+    let ask = asked(&world.apply(Event::Tick)).expect("termination is requested immediately");
     let stays_drained = |world: &mut World| {
         let effects = world.apply(Event::UndrainOrdered { ticket: TICKET });
         assert_eq!(super::answer(&effects), Some(&Err(DrainRefusal::InstanceEnds)));
@@ -142,7 +142,7 @@ fn a_node_whose_instance_the_cloud_is_ending_is_not_brought_back() {
     stays_drained(&mut world);
     world.apply(Event::CloudAnswered { number: ask.number, answer: Ok(CloudAnswer::Done) });
     stays_drained(&mut world);
-    // Too late to keep it.
+    // Protecting the node now is too late.
     world.apply(Event::ProtectOrdered { protected: true });
     world.apply(Event::Tick);
     stays_drained(&mut world);
@@ -166,7 +166,7 @@ fn on_trial_and_while_an_operator_protects_it_a_drained_node_leaves_its_instance
     let saved = Saved::Offline(Box::new(serde_json::from_str(&by_hand).expect("a record")));
     let mut world = settled(in_a_cloud(Some("i-7")), saved);
     let effects = world.apply(Event::ProtectOrdered { protected: true });
-    assert!(asked(&effects).is_some(), "protected from plans, not from who drained it");
+    assert!(asked(&effects).is_some(), "protection applies to plans, not to manual drains");
 }
 
 #[test]
@@ -206,14 +206,14 @@ fn viewers_who_come_to_a_drained_node_are_cut_and_workers_are_led_over_by_anothe
     world.apply(Event::Peers(vec![peer("b", Role::Distribution), peer("c", Role::Distribution)]));
     assert_eq!(cut(&mut world, &here), ["viewer"]);
     assert_eq!(world.node.drain.state, NodeState::Draining);
-    assert_eq!(announced(&world.after(200).look(&here)), ["drain.notice"], "of a drain that its worker does not know");
+    assert_eq!(announced(&world.after(200).look(&here)), ["drain.notice"], "the new drain notifies the worker");
     for _ in 0..100 {
         world.after(200).look(&[]);
     }
     assert_eq!(world.node.drain.state, NodeState::Offline);
     let record = world.node.drain_view(world.now.mono).and_then(|view| view.record).expect("drained");
     assert!(record.by_hand && record.keep && record.legs.len() == 1, "{record:?}");
-    assert_eq!(record.ordered_by, Some(OrderedBy::Apply), "who looks for its own drain finds this one");
+    assert_eq!(record.ordered_by, Some(OrderedBy::Apply), "the new drain keeps the original requester");
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn a_camera_that_comes_to_a_drained_node_is_sent_elsewhere() {
     let camera = SessionSample { state: SessionState::Publish, query: String::new(), ..worker_session("camera") };
     assert!(cut(&mut World::serving(Role::Ingestion), std::slice::from_ref(&camera)).is_empty(), "in service");
     let (mut world, _) = World::with(settings(Role::Ingestion), Some(drained()));
-    assert!(cut(&mut world, std::slice::from_ref(&camera)).is_empty(), "there is none");
+    assert!(cut(&mut world, std::slice::from_ref(&camera)).is_empty(), "no other node is in service");
     world.apply(Event::Peers(vec![peer("b", Role::Ingestion)]));
     assert_eq!(cut(&mut world, &[camera]), ["session-camera"]);
 }

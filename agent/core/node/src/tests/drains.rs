@@ -1,4 +1,4 @@
-//! Its own way out of service: ordered, refused, admitted, cancelled, gone on with.
+//! Tests how a node's own drain is requested, refused, admitted, cancelled and resumed.
 
 use super::*;
 
@@ -28,7 +28,7 @@ fn orders_are_refused_with_the_reason() {
     let mut no_redis = World::serving(Role::Distribution);
     no_redis.apply(Event::Registry { reachable: false });
     assert_eq!(answer(&no_redis.order(false)), Some(&Err(DrainRefusal::NoRegistry)));
-    assert!(matches!(answer(&no_redis.order(true)), Some(Ok(_))), "forced");
+    assert!(matches!(answer(&no_redis.order(true)), Some(Ok(_))), "a forced drain does not need Redis");
 
     let mut twice = World::draining(Role::Distribution);
     assert!(matches!(answer(&twice.order(true)), Some(Err(DrainRefusal::AlreadyDraining { .. }))));
@@ -36,7 +36,7 @@ fn orders_are_refused_with_the_reason() {
     let mut last = World::with(NodeSettings { minimum: 1, ..settings(Role::Ingestion) }, None).0;
     last.look(&[]);
     last.apply(Event::Registry { reachable: true });
-    assert!(matches!(answer(&last.order(false)), Some(Err(DrainRefusal::BelowMinimum { .. }))), "the last one serving");
+    assert!(matches!(answer(&last.order(false)), Some(Err(DrainRefusal::BelowMinimum { .. }))), "the last serving node cannot drain");
 
     let mut idle = World::serving(Role::Distribution);
     assert_eq!(answer(&idle.apply(Event::UndrainOrdered { ticket: TICKET })), Some(&Err(DrainRefusal::NotDraining)));
@@ -51,7 +51,7 @@ fn an_admission_that_does_not_come_is_a_refusal_and_one_that_comes_late_begins_n
     assert_eq!(answer(&world.after(5_000).apply(Event::Tick)), Some(&Err(DrainRefusal::NoRegistry)));
     let effects = world.apply(Event::Admission { drain, answer: Admission::Admitted });
     assert_eq!(world.node.drain.state, NodeState::Active);
-    assert!(effects.contains(&Effect::ReleaseAdmission { node: id("me") }), "its place is not kept: {effects:?}");
+    assert!(effects.contains(&Effect::ReleaseAdmission { node: id("me") }), "the drain slot is released: {effects:?}");
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn an_order_that_waits_for_admission_is_withdrawn_by_undrain() {
         _ => None,
     });
     let answers: Vec<_> = answers.collect();
-    assert_eq!(answers, [(TICKET, false), (Ticket(2), true)], "whoever withdrew it is told that it is");
+    assert_eq!(answers, [(TICKET, false), (Ticket(2), true)], "the drain request fails and the undrain succeeds");
     let effects = world.after(100).apply(Event::Admission { drain, answer: Admission::Admitted });
     assert_eq!(world.node.drain.state, NodeState::Active);
     assert!(effects.contains(&Effect::ReleaseAdmission { node: id("me") }), "{effects:?}");
@@ -74,7 +74,7 @@ fn an_order_that_waits_for_admission_is_withdrawn_by_undrain() {
 
 #[test]
 fn a_drain_fits_the_time_that_its_machine_has_as_the_order_says_also_one_under_way() {
-    let deadline = |world: &World| world.node.drain.report().expect("it drains").deadline.0;
+    let deadline = |world: &World| world.node.drain.report().expect("the node is draining").deadline.0;
     let within = |world: &mut World, force| {
         let order = DrainOrder { force, within_seconds: Some(30), ..DrainOrder::default() };
         (world.now.wall.0 + 30_000, world.apply(Event::DrainOrdered { ticket: TICKET, order }))
@@ -91,9 +91,9 @@ fn a_drain_fits_the_time_that_its_machine_has_as_the_order_says_also_one_under_w
         let asked = effects.iter().find(|effect| matches!(effect, Effect::Admit { .. }));
         let Some(Effect::Admit { drain, .. }) = asked else { panic!("{effects:?}") };
         world.after(2_000).apply(Event::Admission { drain: drain.clone(), answer: Admission::Admitted });
-        assert!(deadline(&world) <= gone, "{role}, admitted after a while");
+        assert!(deadline(&world) <= gone, "{role}, admitted after a delay");
     }
-    // One that was refused leaves nothing behind.
+    // A refused request's deadline does not apply to the next drain.
     let mut world = World::serving(Role::Distribution);
     world.apply(Event::Peers(vec![peer("b", Role::Distribution)]));
     let (gone, effects) = within(&mut world, false);
@@ -124,7 +124,7 @@ fn of_two_drains_that_gossip_alone_admitted_the_later_one_gives_way() {
         world.apply(Event::Peers(vec![peer("b", Role::Distribution), peer("c", Role::Distribution)]));
         world.order(false);
         world.after(100).apply(draining(other_began));
-        assert_eq!(world.node.drain.state, expected, "the other began at {other_began}");
+        assert_eq!(world.node.drain.state, expected, "the other drain started at {other_began}");
     }
 }
 
@@ -151,7 +151,7 @@ fn a_worker_is_told_and_ordered_and_the_drain_ends_when_it_is_gone() {
     assert!(effects.iter().any(|effect| matches!(effect, Effect::ReleaseAdmission { .. })));
 }
 
-/// Which the event loop writes once for all who report between two ticks.
+/// The event loop can then combine the writes for all reports that arrive between two ticks.
 #[test]
 fn a_report_while_others_are_awaited_changes_what_is_written_and_gossiped_of_the_drain_and_nothing_else() {
     let mut world = World::draining(Role::Distribution);
@@ -169,7 +169,7 @@ fn a_report_while_others_are_awaited_changes_what_is_written_and_gossiped_of_the
 #[test]
 fn whoever_a_balancer_that_seldom_asks_still_sends_to_a_drained_node_is_led_over_or_cut() {
     let mut world = World::draining(Role::Distribution);
-    // It asks again after 30 s.
+    // This load balancer polls only every 30 s.
     world.apply(Event::BalancerPolled { who: "seldom".into(), word: BalancerWord::Drain });
     (0..100).for_each(|_| drop(world.after(200).look(&[])));
     assert_eq!(world.node.drain.state, NodeState::Offline);
@@ -231,9 +231,9 @@ fn a_path_that_is_there_again_after_it_was_let_go_of_is_looked_after_once_more()
     let cam1 = StreamName::new("cam1").expect("valid");
     let first = said(&world.apply(Event::Tick));
     assert!(first.is_none_or(|effect| effect == Effect::RemovePaths(vec![cam1])));
-    // As a MediaMTX that was restarted with its own file has it.
+    // The path is back, as after a MediaMTX restart with its own configuration file.
     assert_eq!(said(&world.after(3_000).look(&[])), Some(Effect::CheckRemovedPaths));
-    assert_eq!(said(&world.after(1_000).look(&[])), None, "once in a while");
+    assert_eq!(said(&world.after(1_000).look(&[])), None, "the check is rate-limited");
     assert_eq!(said(&world.after(1_500).look(&[])), Some(Effect::CheckRemovedPaths));
 }
 
@@ -247,7 +247,7 @@ fn a_rehearsal_names_those_who_watch_a_camera_of_this_node_at_others() {
     let others = ["d1", "d2", "d3"].map(watched);
     world.apply(Event::Peers([others.as_slice(), &[peer("b", Role::Ingestion), peer("c", Role::Ingestion)]].concat()));
     let pull = |query: &str| SessionSample { query: query.to_owned(), ..worker_session(query) };
-    // The second one relays, and the third reads it from elsewhere.
+    // Node d2 relays, and d3 reads the stream from another owner.
     world.look(&[pull("pull=d1"), pull("pull=d2&leg=7f")]);
     let order = DrainOrder { dry_run: true, ..DrainOrder::default() };
     let effects = world.apply(Event::DrainOrdered { ticket: TICKET, order });
@@ -255,7 +255,7 @@ fn a_rehearsal_names_those_who_watch_a_camera_of_this_node_at_others() {
     assert_eq!(view.outlook.as_ref().map(|outlook| outlook.readers_elsewhere), Some(3));
 }
 
-/// An ingestion node drains; worker `w` has left `d` for the camera's next owner `b`, which then dies.
+/// Drains an ingestion node. Worker `w` bridges from node `d` to the camera's next owner `b`, which then dies.
 fn after_the_next_owner_died_under_a_bridge() -> World {
     let mut world = World::draining(Role::Ingestion);
     let has = |name, role, legs: &[(&str, &str)]| Peer {
@@ -272,13 +272,13 @@ fn after_the_next_owner_died_under_a_bridge() -> World {
             world.after(1_000).apply(Event::Peers(peers.clone()));
             world.look(sessions);
         }
-        world.node.drain_view(world.now.mono).expect("it drains").waiting_for
+        world.node.drain_view(world.now.mono).expect("the node is draining").waiting_for
     };
     let waits = pass(8, &pull, vec![has("b", Role::Ingestion, &[]), has("d", Role::Distribution, &[("w", "old")])]);
     assert_eq!(waits, ["w on cam1 is moving to b"]);
     let (b, d) = (has("b", Role::Ingestion, &[("w", "bridge")]), has("d", Role::Distribution, &[]));
     let waits = pass(1, &pull, vec![b.clone(), d.clone()]);
-    assert!(waits.contains(&"w on cam1 reads at the next owner for now".to_owned()), "{waits:?}");
+    assert!(waits.contains(&"w on cam1 is temporarily reading from the next owner".to_owned()), "{waits:?}");
     pass(10, &[], vec![Peer { alive: false, ..b }, has("c", Role::Ingestion, &[]), d]);
     world
 }
@@ -286,8 +286,8 @@ fn after_the_next_owner_died_under_a_bridge() -> World {
 #[test]
 fn a_drain_does_not_wait_for_a_leg_at_a_dead_node() {
     let world = after_the_next_owner_died_under_a_bridge();
-    let view = world.node.drain_view(world.now.mono).expect("it drains");
-    assert_eq!(view.waiting_for, ["MediaMTX is letting go of cam1"]);
+    let view = world.node.drain_view(world.now.mono).expect("the node is draining");
+    assert_eq!(view.waiting_for, ["waiting for MediaMTX to release cam1"]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What ails a node, and how it finds out.
+//! Tests how a node detects faults in its streams and in the MediaMTX API.
 
 use super::*;
 
@@ -24,27 +24,27 @@ fn a_distribution_node_that_gets_no_stream_from_any_owner_is_ill_until_one_flows
                 }
             }
         }
-        (warm, world.node.load(world.now).health.expect("looked").ills)
+        (warm, world.node.load(world.now).health.expect("the node has a health report").ills)
     };
     let warm = |streams: &[&str]| streams.iter().map(|&streams| streams.to_owned()).collect::<Vec<_>>();
-    assert_eq!(run(&mut world, 60, false), (vec![], vec![]), "nobody asks for anything");
+    assert_eq!(run(&mut world, 60, false), (vec![], vec![]), "an idle node is healthy");
 
-    // One reader asks once and gives up; the node tries for itself, and gets what it wants.
+    // A reader asks once and gives up. The node then probes streams itself and succeeds.
     world.apply(Event::SentToOwner);
-    assert_eq!(run(&mut world, 9, false), (vec![], vec![]), "it may yet come");
-    assert_eq!(run(&mut world, 25, false), (warm(&["a b x"]), vec![]), "of each owner");
+    assert_eq!(run(&mut world, 9, false), (vec![], vec![]), "the source may still be starting");
+    assert_eq!(run(&mut world, 25, false), (warm(&["a b x"]), vec![]), "streams of every owner are probed");
     assert_eq!(run(&mut world, 5, true), (warm(&[""]), vec![]));
-    assert_eq!(run(&mut world, 60, false), (vec![], vec![]), "and that is over");
+    assert_eq!(run(&mut world, 60, false), (vec![], vec![]), "probing has stopped");
 
     world.apply(Event::SentToOwner);
     assert_eq!(run(&mut world, 39, false), (warm(&["a b x"]), vec![]));
-    assert_eq!(run(&mut world, 60, false), (vec![], vec![mtxfleet_wire::Ill::Streams]), "not the least loaded");
-    assert_eq!(run(&mut world, 5, true), (warm(&[""]), vec![]), "the way is free again");
+    assert_eq!(run(&mut world, 60, false), (vec![], vec![mtxfleet_wire::Ill::Streams]), "the node is unhealthy rather than idle");
+    assert_eq!(run(&mut world, 5, true), (warm(&[""]), vec![]), "the owners are reachable again");
 
     world.apply(Event::SentToOwner);
     run(&mut world, 60, false);
     world.apply(Event::Peers(vec![owner("i1", &[])]));
-    assert_eq!(run(&mut world, 5, false), (warm(&[""]), vec![]), "there is nothing to be had");
+    assert_eq!(run(&mut world, 5, false), (warm(&[""]), vec![]), "no owner has a stream to probe");
 }
 
 #[test]
@@ -57,5 +57,5 @@ fn an_api_that_answers_oddly_is_an_ill_of_its_own_and_restarts_nothing() {
     }
     assert_eq!(ills(&all), Some(vec![mtxfleet_wire::Ill::Api]));
     assert!(!all.contains(&Effect::RestartServer));
-    assert!(!world.node.load(world.now).health.expect("looked").hopeless);
+    assert!(!world.node.load(world.now).health.expect("the node has a health report").hopeless);
 }

@@ -1,4 +1,4 @@
-//! What ails it, or others, and how available all were.
+//! Tests health checks of the node and its peers, and the recording of availability.
 
 use super::*;
 
@@ -11,8 +11,8 @@ fn a_server_that_stays_away_is_an_ill_that_is_said_and_treated_and_over_when_it_
     let effects = world.after(10_000).apply(Event::Tick);
     assert!(effects.contains(&Effect::RestartServer), "{effects:?}");
     assert_eq!(ills(&effects), Some(vec![mtxfleet_wire::Ill::Server]));
-    assert_eq!(ills(&world.after(1_000).apply(Event::Tick)), None, "said once");
-    assert!(world.node.load(world.now).is_broken(), "idle because broken");
+    assert_eq!(ills(&world.after(1_000).apply(Event::Tick)), None, "the fault is announced once");
+    assert!(world.node.load(world.now).is_broken(), "the node is broken rather than idle");
     world.look(&[]);
     assert_eq!(ills(&world.after(1_000).apply(Event::Tick)), Some(vec![]));
     assert!(!world.node.load(world.now).is_broken());
@@ -50,15 +50,15 @@ fn a_stream_that_is_read_here_and_still_while_its_owner_has_it_flowing_is_an_ill
             world.apply(Event::Server(Ok(ServerSample { at, paths: vec![path], sessions, ..ServerSample::default() })));
             world.apply(Event::Tick);
         }
-        world.node.load(world.now).health.expect("looked").ills
+        world.node.load(world.now).health.expect("the node has a health report").ills
     };
     assert_eq!(still(&mut world, owner.clone()), [mtxfleet_wire::Ill::Streams]);
     assert_eq!(world.node.readiness(world.now).map_err(|reasons| reasons.len()), Err(1));
     let dead = Peer { alive: false, ..owner.clone() };
-    assert_eq!(still(&mut world, dead), [], "its owner is dead, whatever it said last");
+    assert_eq!(still(&mut world, dead), [], "a dead owner's last report is ignored");
     let mut nowhere = owner;
     nowhere.streams = [StreamReport { flowing: false, ..stream("cam1", true, &[]) }].into();
-    assert_eq!(still(&mut world, nowhere), [], "its camera is still, which is not this node's doing");
+    assert_eq!(still(&mut world, nowhere), [], "a stalled camera is not this node's fault");
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn checks_are_asked_for_in_turn_and_a_peer_whose_rtsp_port_is_shut_is_told() {
     let check = |effects: &[Effect]| {
         effects.iter().find_map(|effect| if let Effect::Check(list) = effect { Some(list.clone()) } else { None })
     };
-    let list = check(&world.apply(Event::Tick)).expect("at once");
+    let list = check(&world.apply(Event::Tick)).expect("the first check is immediate");
     assert!(list.own.is_some() && list.peers.len() == 2, "{list:?}");
     assert_eq!(check(&world.after(1_000).apply(Event::Tick)), None);
     let list = check(&world.after(9_000).apply(Event::Tick)).expect("ten seconds later");
@@ -75,7 +75,7 @@ fn checks_are_asked_for_in_turn_and_a_peer_whose_rtsp_port_is_shut_is_told() {
     let seen = event::Checked { own: Some(true), peers: vec![(id("b"), false), (id("c"), true)], ..Default::default() };
     world.apply(Event::Checked(seen));
     world.after(1_000).apply(Event::Tick);
-    assert_eq!(world.node.load(world.now).health.expect("looked").unreachable, [id("b")]);
+    assert_eq!(world.node.load(world.now).health.expect("the node has a health report").unreachable, [id("b")]);
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn availability_is_watched_once_settled_and_not_while_this_node_is_cut_off() {
     assert_ne!(known, serde_json::Value::Null);
     let silent = |name| Peer { alive: false, ..peer(name, Role::Distribution) };
     world.apply(Event::Peers(vec![silent("b"), silent("c")]));
-    assert_eq!(run(&mut world, 30), known, "it hears nobody: it is the one that is away");
+    assert_eq!(run(&mut world, 30), known, "an isolated node records no availability");
 }
 
 #[test]
@@ -121,13 +121,13 @@ fn a_node_that_the_fleet_launched_and_ended_was_available_as_long_as_it_was_watc
         (load.state, load.server) = (state, server);
     };
     says(&mut told, NodeState::Active, ServerHealth::Unknown);
-    assert_eq!(run(&told, 30), None, "it boots");
+    assert_eq!(run(&told, 30), None, "the node is still booting");
     says(&mut told, NodeState::Active, ServerHealth::Up);
     run(&told, 60);
     says(&mut told, NodeState::Draining, ServerHealth::Up);
     let (available, watched) = run(&told, 20).expect("watched");
     assert_eq!(available, watched);
-    // Its instance ends before it has said that it is drained, and it is silent for a while before it is forgotten.
+    // The instance is terminated before it reports being drained, and stays silent until gossip forgets it.
     told.alive = false;
     assert_eq!(run(&told, 60), Some((available, watched)));
 }

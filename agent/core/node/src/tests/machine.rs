@@ -1,4 +1,4 @@
-//! A node and its own machine, which a cloud with hooks launches and ends.
+//! Tests how a node handles lifecycle hooks, termination notices and standby.
 
 use mtxfleet_leader::cloud::{CloudCall, CloudError};
 use mtxfleet_leader::ending::WhenDrained;
@@ -16,7 +16,7 @@ fn in_a_group() -> NodeSettings {
     settings
 }
 
-/// In service, with two peers of its role.
+/// Creates a node that is in service, with two peers of the same role.
 fn serving() -> World {
     let (mut world, _) = World::with(in_a_group(), None);
     world.look(&[]);
@@ -52,7 +52,8 @@ impl World {
         asked(&effects).map(|ask| (ask.hook, ask.word))
     }
 
-    /// Until it is drained; what it told the group on the way, and whether it asked for its own end. Each word is `answer`ed.
+    /// Runs until the node is drained, answering each hook call with `answer`. Returns the hook responses sent and, if
+    /// the node requested its own termination, the `decrement` flag.
     fn until_drained(&mut self, answer: &Result<HookAnswer, CloudError>) -> (Vec<Word>, Option<bool>) {
         let (mut words, mut end) = (Vec::new(), None);
         for _ in 0..3_000 {
@@ -73,11 +74,11 @@ impl World {
 #[test]
 fn a_launch_is_completed_when_the_node_serves_and_hears_the_fleet() {
     let (mut world, _) = World::with(in_a_group(), None);
-    assert_eq!(world.told(Event::Tick), None, "no cloud with hooks has spoken");
+    assert_eq!(world.told(Event::Tick), None, "the cloud has not reported any hooks");
     assert_eq!(world.told(Event::Farewell(None)), Some((Hook::Launch, Word::Wait)));
     world.apply(Event::HookAnswered { number: 1, answer: Ok(HookAnswer::Waits(Duration::from_secs(90))) });
     world.look(&[]);
-    assert_eq!(world.told(Event::Registered(vec![id("b")])), None, "others are there, and none is heard");
+    assert_eq!(world.told(Event::Registered(vec![id("b")])), None, "the registry lists peers, but gossip has not reached them");
     assert_eq!(world.told(Event::Peers(vec![peer("b", Role::Ingestion)])), Some((Hook::Launch, Word::Continue)));
     world.apply(Event::HookAnswered { number: 2, answer: Ok(HookAnswer::Over) });
     assert_eq!(world.after(600_000).told(Event::Tick), None);
@@ -88,7 +89,7 @@ fn a_launch_is_completed_when_the_node_serves_and_hears_the_fleet() {
     assert_eq!(
         first.told(Event::Farewell(None)),
         Some((Hook::Launch, Word::Continue)),
-        "the first of a fleet hears nobody"
+        "the first node of a fleet needs no peers"
     );
 }
 
@@ -109,14 +110,14 @@ fn an_end_that_the_group_began_is_a_drain_at_once_and_its_hook_waits_for_that() 
     world.apply(Event::HookAnswered { number: 1, answer: Ok(HookAnswer::Over) });
     assert_eq!(world.told(farewell(None, true)), Some((Hook::End, Word::Wait)));
     world.apply(Event::HookAnswered { number: 2, answer: Ok(HookAnswer::NotYet) });
-    assert_eq!(world.node.drain.state, NodeState::Draining, "however few are left");
+    assert_eq!(world.node.drain.state, NodeState::Draining, "the drain ignores the minimum");
     let refused = world.apply(Event::UndrainOrdered { ticket: TICKET });
     assert_eq!(answer(&refused), Some(&Err(DrainRefusal::InstanceEnds)));
     let (words, end) = world.until_drained(&Ok(HookAnswer::NotYet));
-    assert_eq!((words.last(), end), (Some(&Word::Continue), None), "nobody has to ask for its end");
+    assert_eq!((words.last(), end), (Some(&Word::Continue), None), "the group terminates the instance itself");
     assert_eq!(words.iter().filter(|word| **word == Word::Continue).count(), 1);
 
-    // Killed, and started again.
+    // The agent is killed and restarted.
     let saved = world.node.drain.saved();
     let (mut world, _) = World::with(in_a_group(), saved);
     assert_eq!(world.told(farewell(None, true)), Some((Hook::End, Word::Continue)));
@@ -128,12 +129,12 @@ fn a_notice_leaves_as_much_time_as_there_is_and_another_machine_comes() {
     world.after(5_000);
     let gone = world.now.wall.0 + 30_000;
     world.apply(farewell(Some(gone), false));
-    let drain = world.node.drain.report().expect("it drains");
+    let drain = world.node.drain.report().expect("the node is draining");
     assert!(drain.deadline.0 <= gone, "{} of 30 s", drain.deadline.0 - world.now.wall.0);
     let (_, end) = world.until_drained(&Ok(HookAnswer::Over));
     assert_eq!(end, Some(false), "with no decrement");
     assert!(world.now.wall.0 < gone);
-    // At a refusal it stays drained: it has to go in any case.
+    // The node stays drained after a refusal, because the instance will be terminated anyway.
     let refused = Err(CloudError::Refused("not now".into()));
     world.apply(Event::CloudAnswered { number: 1, answer: refused });
     assert_eq!(world.node.drain.state, NodeState::Offline);
@@ -145,11 +146,11 @@ fn a_notice_far_ahead_waits_until_enough_others_serve() {
     world.look(&[]);
     world.apply(Event::Registry { reachable: true });
     world.apply(farewell(None, false));
-    // As long as a machine takes to start.
+    // Wait for as long as an instance takes to start.
     for _ in 0..18 {
         world.after(5_000).apply(Event::Tick);
     }
-    assert_eq!(world.node.drain.state, NodeState::Active, "nobody else serves");
+    assert_eq!(world.node.drain.state, NodeState::Active, "no other node is in service");
     world.apply(Event::Peers(vec![peer("b", Role::Distribution), peer("c", Role::Distribution)]));
     let effects = world.after(5_000).apply(Event::Tick);
     let is_asked = |effect: &Effect| matches!(effect, Effect::Admit { minimum, .. } if *minimum > 0);
@@ -162,7 +163,7 @@ fn a_notice_far_ahead_waits_until_enough_others_serve() {
     let mut world = serving();
     let near = world.now.wall.0 + 500_000;
     world.apply(farewell(Some(near), false));
-    assert!(world.node.drain.report().is_some(), "there is no more time to wait");
+    assert!(world.node.drain.report().is_some(), "an imminent termination does not wait for admission");
 }
 
 #[test]
@@ -178,10 +179,10 @@ fn a_drained_machine_is_replaced_by_its_group_or_by_the_orchestrator_and_not_by_
 fn a_drain_under_way_hurries_when_its_machine_has_less_time_than_it_takes() {
     let mut world = serving();
     world.apply(farewell(None, true));
-    let before = world.node.drain.report().expect("it drains").deadline;
+    let before = world.node.drain.report().expect("the node is draining").deadline;
     let gone = world.now.wall.0 + 60_000;
     world.after(1_000).apply(farewell(Some(gone), true));
-    let after = world.node.drain.report().expect("it drains").deadline;
+    let after = world.node.drain.report().expect("the node is draining").deadline;
     assert!(after.0 <= gone && after < before, "{after:?} of {before:?}");
 }
 
@@ -193,12 +194,12 @@ fn a_machine_in_standby_is_drained_and_kept_and_its_node_serves_again_when_it_is
         assert_eq!(world.node.drain.state, NodeState::Active);
         world.apply(Event::Standby(true));
         assert_eq!(world.node.drain.state, NodeState::Draining);
-        assert_eq!(world.until_drained(&Ok(HookAnswer::Over)).1, None, "it does not end itself");
+        assert_eq!(world.until_drained(&Ok(HookAnswer::Over)).1, None, "the instance is not terminated");
         if restarts {
             let Some(Saved::Offline(mut record)) = world.node.drain.saved() else { panic!("it is drained") };
             record.reason = "as another release words it".to_owned();
             (world, _) = World::with(in_a_group(), Some(Saved::Offline(record)));
-            assert_eq!(ends(&world.after(1_000).apply(Event::Tick)), None, "nor before its cloud has said anything");
+            assert_eq!(ends(&world.after(1_000).apply(Event::Tick)), None, "the instance is not terminated before the cloud reports its state");
         }
         world.apply(Event::Standby(false));
         assert_eq!(world.node.drain.state, NodeState::Active);
@@ -211,12 +212,12 @@ fn a_machine_in_standby_is_drained_and_kept_and_its_node_serves_again_when_it_is
 fn an_undrain_is_refused_where_the_cloud_would_have_the_node_drained_again_at_once() {
     let ending = vec![InstanceId::new("i-7").expect("valid")];
     let mut orchestrator = peer("b", Role::Distribution);
-    orchestrator.load.as_mut().expect("said").health =
+    orchestrator.load.as_mut().expect("the peer has a load report").health =
         Some(mtxfleet_wire::HealthReport { ending, ..Default::default() });
     for cause in [Event::Standby(true), Event::Peers(vec![orchestrator])] {
         let mut world = serving();
         world.apply(cause);
-        let drain = world.node.drain.report().expect("it drains").id;
+        let drain = world.node.drain.report().expect("the node is draining").id;
         let effects = world.after(1_000).apply(Event::UndrainOrdered { ticket: TICKET });
         assert_eq!(answer(&effects), Some(&Err(DrainRefusal::InstanceEnds)));
         assert_eq!(world.node.drain.report().map(|report| report.id), Some(drain));
@@ -230,7 +231,7 @@ fn a_machine_that_leaves_the_standby_before_it_is_drained_serves_on_whatever_an_
     world.apply(Event::Standby(false));
     let ending = vec![InstanceId::new("i-7").expect("valid")];
     let mut orchestrator = peer("b", Role::Distribution);
-    orchestrator.load.as_mut().expect("said").health =
+    orchestrator.load.as_mut().expect("the peer has a load report").health =
         Some(mtxfleet_wire::HealthReport { ending, ..Default::default() });
     world.apply(Event::Peers(vec![orchestrator]));
     assert_eq!(world.node.drain.state, NodeState::Active);
@@ -243,7 +244,7 @@ fn a_machine_that_was_replaced_is_spoken_for_by_its_agent_where_that_may_live() 
     let replaced = ["i-7", "i-8", "i-9"].map(|id| mtxfleet_wire::Replaced { instance: instance(id), seconds_ago: 1 });
     let mut orchestrator = peer("b", Role::Distribution);
     orchestrator.facts.as_mut().expect("set").instance = Some(instance("i-8"));
-    orchestrator.load.as_mut().expect("said").health =
+    orchestrator.load.as_mut().expect("the peer has a load report").health =
         Some(mtxfleet_wire::HealthReport { replaced: replaced.into(), ..Default::default() });
     world.apply(Event::Peers(vec![orchestrator]));
     assert_eq!(world.node.replaced_instances(), [instance("i-9")].into());

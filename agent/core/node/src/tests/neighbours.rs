@@ -1,4 +1,4 @@
-//! What it does for others that drain, hand cameras over or die.
+//! Tests how a node reacts when a peer drains, hands over cameras or dies.
 
 use super::*;
 
@@ -16,24 +16,24 @@ fn a_neighbours_drain_warms_its_streams_here_and_is_told_to_workers_once() {
     let effects = world.apply(Event::Peers(vec![b.clone()]));
     assert!(effects.contains(&Effect::KeepWarm(vec![StreamName::new("cam1").expect("valid")])), "{effects:?}");
     assert_eq!(echoes(&effects), ["drain.notice"]);
-    assert_eq!(echoes(&world.apply(Event::Peers(vec![b.clone()]))), Vec::<&str>::new(), "said once");
+    assert_eq!(echoes(&world.apply(Event::Peers(vec![b.clone()]))), Vec::<&str>::new(), "the notice is forwarded once");
     b.drain = Some(drain_report(&[("cam1", &[0, 1]), ("cam2", &[1, 0])], &["leg2"]));
     assert_eq!(echoes(&world.apply(Event::Peers(vec![b.clone()]))), ["drain.move"]);
     let ordered = b.drain.clone();
     b.drain = Some(drain_report(&[("cam1", &[0, 1]), ("cam2", &[1, 0])], &[]));
-    assert_eq!(echoes(&world.apply(Event::Peers(vec![b.clone()]))), Vec::<&str>::new(), "its worker could not move");
+    assert_eq!(echoes(&world.apply(Event::Peers(vec![b.clone()]))), Vec::<&str>::new(), "the worker failed to move");
     b.drain = ordered;
-    assert_eq!(echoes(&world.apply(Event::Peers(vec![b.clone()]))), ["drain.move"], "and is asked again");
+    assert_eq!(echoes(&world.apply(Event::Peers(vec![b.clone()]))), ["drain.move"], "the retry is forwarded");
     b.drain = None;
-    let state = |peer: &mut Peer, state| peer.load.as_mut().expect("said").state = state;
+    let state = |peer: &mut Peer, state| peer.load.as_mut().expect("the peer has a load report").state = state;
     state(&mut b, NodeState::Draining);
     let effects = world.apply(Event::Peers(vec![b.clone()]));
-    assert_eq!(echoes(&effects), Vec::<&str>::new(), "its report may go before its new state comes");
+    assert_eq!(echoes(&effects), Vec::<&str>::new(), "the report may disappear before the new state arrives");
     state(&mut b, NodeState::Offline);
-    assert_eq!(echoes(&world.apply(Event::Peers(vec![b.clone()]))), Vec::<&str>::new(), "it is drained");
+    assert_eq!(echoes(&world.apply(Event::Peers(vec![b.clone()]))), Vec::<&str>::new(), "the peer is drained");
     state(&mut b, NodeState::Active);
     let effects = world.after(100).apply(Event::Peers(vec![b]));
-    assert_eq!(echoes(&effects), ["drain.cancelled"], "it is a place to go to again");
+    assert_eq!(echoes(&effects), ["drain.cancelled"], "workers may use the peer again");
 }
 
 #[test]
@@ -55,11 +55,11 @@ fn cameras_that_a_neighbour_hands_over_are_told_to_their_workers_until_it_is_ove
         },
         _ => None,
     });
-    let legs = legs.expect("an order");
-    assert_eq!((legs.len(), legs[0].leg.as_str()), (1, "leg1"), "nobody of a camera that stays");
+    let legs = legs.expect("a move command is forwarded");
+    assert_eq!((legs.len(), legs[0].leg.as_str()), (1, "leg1"), "legs of cameras that stay are excluded");
     assert_eq!(legs[0].reason, mtxfleet_wire::MoveReason::OwnerChanges);
     let again = world.apply(Event::Peers(vec![b.clone(), reader(&[("w1", "leg1")])]));
-    assert_eq!(echoes(&again), Vec::<&str>::new(), "said once");
+    assert_eq!(echoes(&again), Vec::<&str>::new(), "the events are forwarded once");
 
     let over = Peer { moves: None, ..b.clone() };
     assert_eq!(echoes(&world.apply(Event::Peers(vec![over, reader(&[])]))), ["camera.handed_over"]);
@@ -121,13 +121,13 @@ fn a_report_on_a_neighbours_drain_that_came_by_http_is_passed_on() {
         leg: LegId::new("leg1").expect("valid"),
         counters: None,
     };
-    // Of those of `c` this node has not heard yet.
+    // This node has not received any drain report from `c` yet.
     for (drain, to) in [("d9", "http://b:8780"), ("c.1000", "http://c:8780"), ("c.cameras.1000", "http://c:8780")] {
         let effects = world.apply(Event::WorkerReport { report: report(drain), via: Via::Http });
         assert!(matches!(&effects[..], [Effect::ForwardReport { http, .. }] if http == to), "{drain}: {effects:?}");
     }
     let effects = world.apply(Event::WorkerReport { report: report("d9"), via: Via::Registry });
-    assert_eq!(effects, [], "every agent reads it there");
+    assert_eq!(effects, [], "every agent receives reports through the registry");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn the_resolver_learns_owners_from_gossip_and_never_this_node() {
     };
     let effects = world.apply(Event::Peers(vec![owner.clone()]));
     assert!(effects.contains(&expected(false)), "{effects:?}");
-    owner.load.as_mut().expect("it says one").rtsp_tls = true;
+    owner.load.as_mut().expect("the peer has a load report").rtsp_tls = true;
     let effects = world.apply(Event::Peers(vec![owner]));
     assert!(effects.contains(&expected(true)), "{effects:?}");
 }
@@ -159,7 +159,7 @@ fn the_first_live_node_says_that_another_died_and_marks_it_offline() {
     let silent = || Peer { alive: false, ..peer("z", Role::Distribution) };
     world.apply(Event::Peers(vec![peer("z", Role::Distribution)]));
     assert_eq!(announced(&world.apply(Event::Peers(vec![silent()]))), ["node.suspected"]);
-    // In one leap it would be this node that was held up.
+    // Advance in small steps, because one large jump would look like a stall of this node.
     let effects: Vec<Effect> = (0..6).flat_map(|_| world.after(1_000).apply(Event::Tick)).collect();
     assert_eq!(announced(&effects), ["node.state"]);
     let offline = |effects: &[Effect]| {
@@ -168,7 +168,7 @@ fn the_first_live_node_says_that_another_died_and_marks_it_offline() {
     let marked = offline(&effects);
     assert_eq!(marked.as_ref().map(Vec::len), Some(1));
     assert_eq!(offline(&world.after(2_000).look(&[])), marked, "written once");
-    // With an earlier node alive, this one leaves it to that.
+    // A live node with a lower ID makes the announcement instead.
     let mut second = World::serving(Role::Distribution);
     second.apply(Event::Peers(vec![peer("a", Role::Distribution), peer("z", Role::Distribution)]));
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Orchestrating: decided, published, held.
+//! Tests a node as orchestrator: its scaling decisions, its plans, and pausing.
 
 mod obeying;
 
@@ -10,7 +10,7 @@ use mtxfleet_wire::{ControlOrder, DecisionEffect, DecisionView, OutcomeView, Sta
 
 use super::*;
 
-/// Nodes of 10 readers each; up after a second, down after three.
+/// Returns a policy with 10 readers per node that scales out after one second and in after three.
 fn quick() -> Policy {
     let policy = distribution_orchestrator::policy();
     Policy {
@@ -33,16 +33,16 @@ fn orchestrating(policy: Policy) -> NodeSettings {
     settings
 }
 
-/// The world of [`World`], where Redis grants every lease and the disk takes everything.
+/// A [`World`] in which Redis grants every lease and every disk write succeeds.
 struct Fleet {
     world: World,
-    /// Redis answers, and the others say that they reach it.
+    /// Whether Redis is reachable, for this node and for its peers.
     redis: bool,
     epoch: u64,
     others: Vec<Peer>,
-    /// Of the node itself.
+    /// The sessions on the node under test.
     sessions: Vec<SessionSample>,
-    /// All effects so far but those that the world itself answers.
+    /// All effects so far, except lease requests and saved terms.
     seen: Vec<Effect>,
 }
 
@@ -53,12 +53,12 @@ impl Fleet {
         fleet.settle(first);
         let effects = fleet.world.apply(Event::Registry { reachable: true });
         fleet.settle(effects);
-        // An agent that has just started waits until it has heard of the fleet.
+        // A newly started agent makes no decisions until it knows the fleet.
         fleet.pass(6);
         fleet
     }
 
-    /// Elected, with three peers that have `readers` each.
+    /// Creates an elected orchestrator with three peers that have `readers` readers each.
     fn elected(policy: Policy, readers: u32) -> Self {
         let others = ["b", "c", "d"].map(|name| with_readers(name, readers)).into();
         let fleet = Self::with(orchestrating(policy), others);
@@ -96,7 +96,7 @@ impl Fleet {
         self.settle(effects);
     }
 
-    /// Seconds go by in which everybody reports.
+    /// Advances time, with every node reporting once per second.
     fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.world.after(1_000);
@@ -111,7 +111,7 @@ impl Fleet {
         }
     }
 
-    /// The plans published since the last look.
+    /// Returns the plans published since the last call.
     fn plans(&mut self) -> Vec<Plan> {
         let plan = |effect: &Effect| {
             if let Effect::Publish(OwnReport::Plan(plan)) = effect { Some((**plan).clone()) } else { None }
@@ -156,7 +156,7 @@ fn the_elected_node_shrinks_the_cluster_and_records_why() {
     });
     assert_eq!(recorded.map(|token| token.epoch), Some(fleet.epoch));
     let plans = fleet.plans();
-    // It has fewer readers than the others, and orchestrates: it goes last.
+    // This node has the fewest readers, but the orchestrator is drained last.
     assert_eq!((drained(&plans[0]), plans[0].size), (vec!["b"], 3), "{plans:?}");
     assert_eq!(plans[0].token().epoch, fleet.epoch);
     let decisions = fleet.decisions();
@@ -178,7 +178,7 @@ fn load_that_returns_cancels_the_drain_before_anything_is_launched() {
     }
     fleet.others[0].load.as_mut().expect("set").state = NodeState::Draining;
     fleet.pass(4);
-    let plan = fleet.plans().pop().expect("another wish");
+    let plan = fleet.plans().pop().expect("a new plan is published");
     assert_eq!((drained(&plan).len(), plan.size), (0, 4));
     assert!(fleet.decisions().iter().any(|view| view.outcome == OutcomeView::Grow { cancel: 1, launch: 0 }));
 }
@@ -228,7 +228,7 @@ fn a_dry_run_records_what_it_would_do_and_does_nothing() {
     assert_eq!(fleet.plans(), []);
     let last = fleet.last();
     assert_eq!((last.effect, last.outcome), (DecisionEffect::DryRun, OutcomeView::Shrink { drain: 1 }));
-    assert!(last.count > 3 && last.victims.len() == 1, "the same again is one entry: {last:#?}");
+    assert!(last.count > 3 && last.victims.len() == 1, "repeated decisions share one entry: {last:#?}");
     assert!(fleet.world.node.orchestrator_views(fleet.world.now)[1].dry_run);
 }
 
@@ -254,7 +254,7 @@ fn reports_that_stop_changing_are_unknown_and_nothing_shrinks_on_them() {
         fleet.world.after(1_000);
         let effects = fleet.world.look(&[]);
         fleet.settle(effects);
-        // Gossip goes on; what it says is always of the same moment.
+        // Gossip continues, but the reports' timestamps do not advance.
         fleet.apply(Event::Peers(fleet.others.clone()));
     }
     let last = fleet.last();
@@ -271,7 +271,7 @@ fn when_half_of_the_cluster_looks_dead_nothing_shrinks() {
         let silent = fleet.others[at].node.clone();
         fleet.others[2].load.as_mut().expect("set").suspects.push(silent);
     }
-    // It is of neither half.
+    // A drained node counts towards neither half.
     let mut drained = peer("e", Role::Distribution);
     drained.load.as_mut().expect("set").state = NodeState::Offline;
     fleet.others.push(drained);

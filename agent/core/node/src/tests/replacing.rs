@@ -1,4 +1,5 @@
-//! An orchestrator and machines that are to be replaced: Redis and the cloud are played here.
+//! Tests how an orchestrator replaces dead and unhealthy machines. One real node runs against scripted peers, and the
+//! harness mocks Redis and the cloud.
 
 use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError, Group, Instance, InstanceState};
 use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk};
@@ -15,15 +16,15 @@ struct Played {
     /// Seconds since the launch of each instance.
     age: u64,
     desired: Vec<u32>,
-    /// The cloud gives a part of its listing only, and says so.
+    /// Whether the cloud reports that its instance listing is incomplete.
     lists_half: bool,
-    /// The servers of the dead answer: their agents alone are away.
+    /// Whether MediaMTX still responds on peers that gossip reports as dead, meaning that only their agents are down.
     servers_go_on: bool,
-    /// Another holds the lease of this role.
+    /// A role whose lease is held by another node.
     held: Option<Role>,
-    /// The registry knows a later term of this role.
+    /// A role for which the registry knows a later term, so that fenced writes are rejected.
     overtaken: Option<Role>,
-    /// Above which epoch each lease was asked for.
+    /// For each request to acquire a lease, the role and the epoch that the new term must exceed.
     floors: Vec<(Role, u64)>,
     drained: Vec<String>,
     ended: Vec<(String, bool)>,
@@ -41,7 +42,7 @@ fn on_instance(name: &str) -> Peer {
 }
 
 impl Played {
-    /// `me` acts for a cluster of itself and `others`.
+    /// Creates a cluster of the node `me` and `others`, in which `me` is the orchestrator.
     fn acting(others: &[&'static str]) -> Self {
         Self::with(settings(Role::Distribution), others)
     }
@@ -80,7 +81,7 @@ impl Played {
         for _ in 0..seconds * 2 {
             self.world.after(500);
             let at = self.world.now.mono;
-            // Those that live report anew.
+            // Live peers publish a fresh load report.
             for peer in self.peers.iter_mut().filter(|peer| peer.alive) {
                 peer.load.iter_mut().for_each(|load| load.sampled.0 += 500);
             }
@@ -192,7 +193,7 @@ fn an_orchestrator_replaces_a_dead_machine_without_decrement_and_says_so_once() 
 fn a_machine_whose_agent_alone_is_away_is_replaced_only_when_that_lasts() {
     let mut played = Played::acting(&["b", "c", "d"]);
     played.servers_go_on = true;
-    played.peers[2].load.as_mut().expect("said").unarchived = 3;
+    played.peers[2].load.as_mut().expect("the peer has a load report").unarchived = 3;
     played.silence("d");
     played.run(290);
     assert_eq!(played.ended, []);
@@ -202,7 +203,7 @@ fn a_machine_whose_agent_alone_is_away_is_replaced_only_when_that_lasts() {
     assert!(note.starts_with("d is not replaced yet: its agent alone is away"), "{note}");
     assert!(note.contains("nobody uploads what it records"), "{note}");
     played.run(30);
-    assert_eq!(played.ended, [("i-d".to_owned(), false)], "as one that never spoke");
+    assert_eq!(played.ended, [("i-d".to_owned(), false)], "the boot deadline applies, as for an agent that never started");
 
     let mut played = Played::acting(&["b", "c", "d"]);
     played.servers_go_on = true;
@@ -210,10 +211,11 @@ fn a_machine_whose_agent_alone_is_away_is_replaced_only_when_that_lasts() {
     played.run(60);
     played.servers_go_on = false;
     played.run(10);
-    assert_eq!(played.ended, [("i-d".to_owned(), false)], "its server is gone, too");
+    assert_eq!(played.ended, [("i-d".to_owned(), false)], "MediaMTX is down too, so the machine is replaced immediately");
 }
 
-/// A cluster of `me` and `b`, with ingestion nodes of which the first leads, and has said what it decided.
+/// Creates a cluster of `me` and `b`, plus the named ingestion nodes. The first ingestion node is the orchestrator of
+/// its role and has published a decisions report.
 fn beside_ingestion(names: &[&'static str], dry_run: bool) -> Played {
     joined_by_ingestion(Played::acting(&["b"]), names, dry_run)
 }
@@ -243,14 +245,14 @@ fn the_last_machine_of_the_other_role_is_replaced_where_none_of_its_own_is_left_
     assert_eq!(played.ended, [("i-in".to_owned(), false)]);
     let floors: BTreeSet<u64> =
         played.floors.iter().filter(|(role, _)| *role == Role::Ingestion).map(|f| f.1).collect();
-    assert_eq!(floors, [40].into(), "no term is given out twice");
+    assert_eq!(floors, [40].into(), "an epoch must not be reused");
     assert_eq!(played.announced, [("in".to_owned(), "in is dead".to_owned())]);
 
     let mut drained = beside_ingestion(&["in", "kept"], false);
-    drained.peers[2].load.as_mut().expect("said").state = NodeState::Offline;
+    drained.peers[2].load.as_mut().expect("the peer has a load report").state = NodeState::Offline;
     drained.silence("in");
     drained.run(30);
-    assert_eq!(drained.ended, [("i-in".to_owned(), false)], "one that is drained leads nobody");
+    assert_eq!(drained.ended, [("i-in".to_owned(), false)], "a drained node cannot lead its role");
 }
 
 #[test]
@@ -272,11 +274,11 @@ fn the_other_roles_machines_are_left_alone_where_somebody_leads_it_or_they_serve
         played.run(400);
         assert_eq!((played.ended, played.announced), (vec![], vec![]), "{why}");
     };
-    quiet(beside_ingestion(&["in", "on"], false), "its own orchestrator sees to it");
-    quiet(beside_ingestion(&["in"], true), "it was on trial");
-    quiet(Played { servers_go_on: true, ..beside_ingestion(&["in"], false) }, "its agent alone is away");
-    quiet(Played { held: Some(Role::Ingestion), ..beside_ingestion(&["in"], false) }, "it holds its lease: it is well");
-    quiet(Played { overtaken: Some(Role::Ingestion), ..beside_ingestion(&["in"], false) }, "another's term is later");
+    quiet(beside_ingestion(&["in", "on"], false), "the role's own orchestrator is responsible");
+    quiet(beside_ingestion(&["in"], true), "the role's orchestrator was in dry-run mode");
+    quiet(Played { servers_go_on: true, ..beside_ingestion(&["in"], false) }, "only the agent is down");
+    quiet(Played { held: Some(Role::Ingestion), ..beside_ingestion(&["in"], false) }, "the node still holds its lease");
+    quiet(Played { overtaken: Some(Role::Ingestion), ..beside_ingestion(&["in"], false) }, "another node has a later term");
 }
 
 #[test]
@@ -299,7 +301,7 @@ fn hopeless(ill: mtxfleet_wire::Ill) -> mtxfleet_wire::HealthReport {
 #[test]
 fn a_machine_that_asks_for_it_is_replaced() {
     let mut played = Played::acting(&["b", "c", "d"]);
-    played.peers[0].load.as_mut().expect("said").health = Some(hopeless(mtxfleet_wire::Ill::Server));
+    played.peers[0].load.as_mut().expect("the peer has a load report").health = Some(hopeless(mtxfleet_wire::Ill::Server));
     played.run(20);
     assert_eq!(played.ended, [("i-b".to_owned(), false)]);
     assert_eq!(played.announced[0].1, "b asks to be replaced (server)");
@@ -308,18 +310,18 @@ fn a_machine_that_asks_for_it_is_replaced() {
 #[test]
 fn one_whose_disk_is_full_is_ended_once_it_has_drained_and_never_while_an_operator_protects_it() {
     let mut played = Played::acting(&["b", "c", "d"]);
-    let load = played.peers[0].load.as_mut().expect("said");
+    let load = played.peers[0].load.as_mut().expect("the peer has a load report");
     (load.health, load.protected) = (Some(hopeless(mtxfleet_wire::Ill::Disk)), true);
     played.run(60);
-    assert_eq!(played.world.node.health.report.replaced, [], "it is not told to drain");
+    assert_eq!(played.world.node.health.report.replaced, [], "a protected node must not be asked to drain");
     let cloud = played.world.node.sizing.cloud.as_ref().expect("set");
     let notes: Vec<String> = cloud.replacing.verdict.notes(None).iter().map(ToString::to_string).collect();
     assert!(notes.iter().any(|note| note.contains("b is not replaced") && note.contains("unprotect")), "{notes:?}");
-    played.peers[0].load.as_mut().expect("said").protected = false;
+    played.peers[0].load.as_mut().expect("the peer has a load report").protected = false;
     played.run(60);
     assert_eq!(played.world.node.health.report.replaced[0].instance, instance_of("b"));
-    assert_eq!(played.ended, [], "it still serves");
-    played.peers[0].load.as_mut().expect("said").state = NodeState::Offline;
+    assert_eq!(played.ended, [], "the node is still serving");
+    played.peers[0].load.as_mut().expect("the peer has a load report").state = NodeState::Offline;
     played.run(20);
     assert_eq!(played.ended, [("i-b".to_owned(), false)]);
 }
@@ -349,29 +351,29 @@ fn a_node_with_a_full_disk_drains_itself_when_an_orchestrator_replaces_it_and_le
             .iter()
             .find_map(|effect| if let Effect::Admit { drain, .. } = effect { Some(drain.clone()) } else { None })
     };
-    assert_eq!(admission(&run(&mut world, &peers, 700)), None, "it asks, and nobody has ordered another machine");
+    assert_eq!(admission(&run(&mut world, &peers, 700)), None, "no replacement has been requested from the cloud yet");
     assert!(world.node.health.report.hopeless);
     let replaced = vec![mtxfleet_wire::Replaced { instance: instance_of("me"), seconds_ago: 1 }];
     let report = mtxfleet_wire::HealthReport { replaced, ..mtxfleet_wire::HealthReport::default() };
-    peers[0].load.as_mut().expect("said").health = Some(report);
+    peers[0].load.as_mut().expect("the peer has a load report").health = Some(report);
     world.apply(Event::ProtectOrdered { protected: true });
-    assert_eq!(admission(&run(&mut world, &peers, 10)), None, "an operator protects it, though late");
+    assert_eq!(admission(&run(&mut world, &peers, 10)), None, "an operator has protected the node in the meantime");
     let pause = |paused| Event::ControlOrdered {
         order: mtxfleet_wire::ControlOrder { role: Role::Distribution, why: String::new() },
         paused,
     };
     world.apply(pause(true));
     world.apply(Event::ProtectOrdered { protected: false });
-    assert_eq!(admission(&run(&mut world, &peers, 10)), None, "its role is paused");
-    let drain = admission(&world.apply(pause(false))).expect("the usual admission");
+    assert_eq!(admission(&run(&mut world, &peers, 10)), None, "the node's role is paused");
+    let drain = admission(&world.apply(pause(false))).expect("the node requests admission for its drain");
     world.apply(Event::Admission { drain, answer: Admission::Admitted });
     assert_eq!(world.node.drain.state, NodeState::Draining);
     let all = run(&mut world, &peers, 600);
     assert_eq!(world.node.drain.state, NodeState::Offline);
-    assert!(!all.iter().any(|effect| matches!(effect, Effect::Cloud(_))), "whoever replaces it ends it");
+    assert!(!all.iter().any(|effect| matches!(effect, Effect::Cloud(_))), "the orchestrator terminates the instance");
     world.apply(Event::Machine(MachineSample { disk_free: Some(1 << 40), ..MachineSample::default() }));
     let ends = world.after(1_000).apply(Event::Tick);
-    assert!(ends.iter().any(|effect| matches!(effect, Effect::Cloud(_))), "well again, it ends as any drained node");
+    assert!(ends.iter().any(|effect| matches!(effect, Effect::Cloud(_))), "once healthy, it terminates like any drained node");
 }
 
 #[test]
@@ -388,21 +390,21 @@ fn a_successor_counts_what_its_predecessor_replaced() {
     let others = ["b", "c", "d", "e", "f", "g", "h", "i", "j"];
     let ill = || hopeless(mtxfleet_wire::Ill::Server);
     let mut first = Played::acting(&others);
-    first.peers[0].load.as_mut().expect("said").health = Some(ill());
+    first.peers[0].load.as_mut().expect("the peer has a load report").health = Some(ill());
     first.run(10);
     assert_eq!(first.ended, [("i-b".to_owned(), false)]);
     let said = first.world.node.health.report.replaced.clone();
-    assert_eq!(said.len(), 1, "it says so in its own report");
+    assert_eq!(said.len(), 1, "the orchestrator lists the replacement in its health report");
 
     let mut second = Played::acting(&others);
     let mut lately = vec![said[0].clone()];
     lately.extend(["x", "y"].map(|name| mtxfleet_wire::Replaced { instance: instance_of(name), seconds_ago: 60 }));
     let report = mtxfleet_wire::HealthReport { replaced: lately, ..mtxfleet_wire::HealthReport::default() };
-    second.peers[0].load.as_mut().expect("said").health = Some(report);
+    second.peers[0].load.as_mut().expect("the peer has a load report").health = Some(report);
     second.run(1);
-    second.peers[1].load.as_mut().expect("said").health = Some(ill());
+    second.peers[1].load.as_mut().expect("the peer has a load report").health = Some(ill());
     second.run(20);
-    assert_eq!(second.ended, [], "three were replaced lately, by whom is the same");
+    assert_eq!(second.ended, [], "three recent replacements count, whichever orchestrator made them");
 }
 
 #[test]
@@ -415,23 +417,23 @@ fn an_instance_whose_agent_never_speaks_is_replaced_once_it_is_overdue_and_nothi
     };
     settings.orchestrator = Some(mtxfleet_leader::Orchestrator::new(Role::Distribution, policy).expect("good"));
     let mut played = Played::with(settings, &["b", "c"]);
-    // What was short of the least is launched, and mute.
+    // The cloud launches the instance needed to reach the minimum, but its agent never joins.
     played.group.push("mute");
     played.age = 0;
     played.run(5);
     played.desired.clear();
-    // It is listed anew every second, a second older.
+    // The group is listed every second, and each listing shows the instances one second older.
     for second in 0..290 {
         played.age = second;
         played.run(1);
     }
-    assert_eq!((played.ended.len(), played.desired.len()), (0, 0), "it may still boot");
+    assert_eq!((played.ended.len(), played.desired.len()), (0, 0), "the instance may still be booting");
     for second in 290..340 {
         played.age = second;
         played.run(1);
     }
     assert_eq!(played.ended, [("i-mute".to_owned(), false)]);
-    assert!(played.desired.is_empty(), "the group launches another in its place, and nobody asks for one beside");
+    assert!(played.desired.is_empty(), "the group launches the replacement, so the desired size must not change");
 }
 
 #[test]
@@ -452,7 +454,7 @@ fn on_half_a_listing_nothing_shrinks_and_the_decision_says_why() {
     assert!(played.drained.is_empty(), "{last:#?}");
     assert!(last.reasons.iter().any(|reason| reason.contains("not complete: 2 instance(s)")), "{last:#?}");
     played.lists_half = false;
-    // It asks again after a pause of a minute at most.
+    // The orchestrator retries the listing after a back-off of up to one minute.
     played.run(90);
     assert!(!played.drained.is_empty(), "{:#?}", played.world.node.decision_views(Role::Distribution).pop());
 }
@@ -465,7 +467,7 @@ fn a_network_that_is_broken_between_nodes_is_told_in_the_decisions() {
     let mut played = Played::with(settings, &["b", "c", "d"]);
     let unreachable = vec![id("d")];
     let report = mtxfleet_wire::HealthReport { unreachable, ..mtxfleet_wire::HealthReport::default() };
-    played.peers[0].load.as_mut().expect("said").health = Some(report);
+    played.peers[0].load.as_mut().expect("the peer has a load report").health = Some(report);
     played.run(5);
     let last = played.world.node.decision_views(Role::Distribution).pop().expect("decided");
     let told = "d is well, and 1 node(s) do not reach its RTSP port (b): the network is broken, not it";

@@ -1,4 +1,5 @@
-//! What is wrong in the fleet now, as far as this node knows: one function for each thing to know of.
+//! Detects the fleet's current problems from gossip and this node's own state. Each function covers one area, such as
+//! roles, load balancers or clocks.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,10 +15,11 @@ use super::stands;
 use crate::View;
 use crate::publishing::Parts;
 
-/// Agents and the people who read logs live with clocks that are nearer to each other than this.
+/// A clock offset of at least this many milliseconds is reported. Smaller offsets trouble neither agents nor people
+/// reading logs.
 const CLOCKS_APART_MS: i64 = 10_000;
 
-/// By kind and by whom it concerns: with the command that helps.
+/// The detected problems, keyed by problem ID and subject name. Each value holds the kind, the subject and the remedy.
 pub type Found = BTreeMap<(&'static str, String), (&'static Kind, Concerned, Cow<'static, str>)>;
 
 struct Finds(Found);
@@ -27,7 +29,7 @@ impl Finds {
         self.add_with(kind, name, why, kind.helps.into());
     }
 
-    /// Where the kind's own command would not do.
+    /// Adds a problem with a remedy other than the kind's default.
     fn add_with(&mut self, kind: &'static Kind, name: impl ToString, why: impl Into<String>, helps: Cow<'static, str>) {
         let concerned = Concerned { name: name.to_string(), why: why.into() };
         self.0.entry((kind.id, concerned.name.clone())).or_insert((kind, concerned, helps));
@@ -54,7 +56,7 @@ pub fn all(view: View<'_>, of: Parts<'_>) -> Found {
     balancers(view, &mut finds);
     clocks(view, &mut finds);
     inventories(view, &mut finds);
-    // Cameras that published, and that nobody has. Of one that is pulled the inventory knows more.
+    // Report publishing cameras that no node has. Skip cameras that already have a more specific problem.
     for stream in of.health.availability.missed() {
         let is_told = |kind: &Kind| finds.0.contains_key(&(kind.id, stream.to_string()));
         if !is_told(&kinds::CAMERA_SILENT) && !is_told(&kinds::CAMERA_REFUSED) {
@@ -83,23 +85,23 @@ fn of_load(member: &Member, load: &LoadReport, finds: &mut Finds) {
         ServerHealth::Odd(why) => finds.add(&kinds::MEDIAMTX_ODD, node, why),
         ServerHealth::Away(_) | ServerHealth::Unknown | ServerHealth::Up => {}
     }
-    // The server's own words say more than that it is ill.
+    // Skip faults that were reported above with MediaMTX's own error message.
     let is_said = |ill: &Ill| load.server != ServerHealth::Up && matches!(ill, Ill::Server | Ill::Api);
     for ill in health.ills.iter().filter(|ill| !is_said(ill)) {
         let tried = match (health.hopeless, health.restarts) {
-            (true, _) => "it asks to be replaced".to_owned(),
+            (true, _) => "the node has asked to be replaced".to_owned(),
             (false, 0) => String::new(),
-            (false, restarts) => format!("MediaMTX was started again {restarts} time(s)"),
+            (false, restarts) => format!("MediaMTX was restarted {restarts} time(s)"),
         };
         let kind = Kind::of_ill(*ill);
-        // MediaMTX may only be where its old settings have it, and a restart would cut everybody off.
+        // MediaMTX may just be running with its old settings, and a restart would disconnect all clients.
         let helps = if load.waiting_settings > 0 && ill.is_of_server() { "mtxfleet apply NAME" } else { kind.helps };
         finds.add_with(kind, node, tried, helps.into());
     }
     if !load.notes.is_empty() {
         finds.add(&kinds::MEDIAMTX_SETTINGS, node, load.notes.join("; "));
     }
-    // What is open in spite of the configuration is told as another file.
+    // Anonymous access that contradicts the configuration is reported as `other_file` instead.
     let is_told = load.findings.iter().any(|finding| finding.problem == kinds::OTHER_FILE.id);
     if load.anybody_publishes == Some(true) && !is_told {
         finds.add(&kinds::OPEN_TO_ALL, node, "");
@@ -115,9 +117,9 @@ fn of_cameras(member: &Member, cameras: &CamerasReport, finds: &mut Finds) {
     let mut refused = |names: &Named, why: &str| {
         names.first.iter().for_each(|stream| finds.add(&kinds::CAMERA_REFUSED, stream, format!("{node}: {why}")));
     };
-    refused(&cameras.in_the_way, "mediamtx.yml has a path of this name");
-    refused(&cameras.refused, "MediaMTX refuses it, and the agent's log has its words");
-    refused(&cameras.wrong, "its entry is wrong, or stands twice");
+    refused(&cameras.in_the_way, "mediamtx.yml already has a path with this name");
+    refused(&cameras.refused, "MediaMTX rejected the path; see the agent's log");
+    refused(&cameras.wrong, "the inventory entry is invalid or duplicated");
     if let Some(problem) = &cameras.problem {
         finds.add(&kinds::INVENTORY_REFUSED, node, problem);
     }
@@ -126,7 +128,7 @@ fn of_cameras(member: &Member, cameras: &CamerasReport, finds: &mut Finds) {
 fn roles(view: View<'_>, of: Parts<'_>, finds: &mut Finds) {
     for role in [Role::Ingestion, Role::Distribution] {
         let members = || view.fleet.everyone_of(role);
-        // Of a fleet that has no such nodes nobody expects them.
+        // A fleet without any node of this role is not a problem.
         if members().next().is_some() && !members().any(|member| member.serves(role)) {
             let is_drained = |member: &&Member| {
                 let is_in = |state| member.is_alive() && member.is_in(state);
@@ -158,7 +160,7 @@ fn unreachable(view: View<'_>, finds: &mut Finds) {
     }
 }
 
-/// Where some nodes of a role are asked by balancers, all are to be.
+/// Reports nodes that no load balancer polls although other nodes of the same role are polled.
 fn balancers(view: View<'_>, finds: &mut Finds) {
     let polled = |member: &Member| {
         let load = member.peer.load.as_ref().filter(|load| load.state == NodeState::Active)?;
@@ -168,13 +170,14 @@ fn balancers(view: View<'_>, finds: &mut Finds) {
         let members = || view.fleet.everyone_of(role);
         if members().any(|member| polled(member).is_some_and(|count| count > 0)) {
             for member in members().filter(|member| polled(member) == Some(0)) {
-                finds.add(&kinds::BALANCER_SILENT, &member.peer.node, format!("others of {role} are asked"));
+                finds.add(&kinds::BALANCER_SILENT, &member.peer.node, format!("other {role} nodes are being polled"));
             }
         }
     }
 }
 
-/// By how much each node's clock is ahead of this one's; the one in the middle is right, and of two the one behind.
+/// Reports clocks that differ from the fleet's median. With an even number of nodes, the earlier of the two middle
+/// clocks is the reference.
 fn clocks(view: View<'_>, finds: &mut Finds) {
     let (now, me) = (view.now, &view.settings.id);
     let alive = view.fleet.others_alive();
@@ -197,7 +200,7 @@ fn clocks(view: View<'_>, finds: &mut Finds) {
 fn inventories(view: View<'_>, finds: &mut Finds) {
     let alive = || view.fleet.everyone_alive();
     let inventory = |member: &Member| member.peer.cameras.as_ref()?.inventory.clone();
-    // One inventory has a hash by each key.
+    // The same inventory has a different hash under each cluster key.
     let keys = if view.settings.expected.two_keys { 2 } else { 1 };
     if alive().filter_map(inventory).collect::<BTreeSet<_>>().len() > keys {
         alive().for_each(|member| {

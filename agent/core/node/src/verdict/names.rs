@@ -1,5 +1,5 @@
-//! Names that do not lead to the load balancers: the cameras and viewers that come by them find nobody, and who is connected already
-//! notices nothing.
+//! Checks that the fleet's DNS names resolve to its load balancers. If a name does not, new cameras and viewers cannot
+//! connect, while existing connections show no sign of trouble.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,19 +10,20 @@ use mtxfleet_wire::Finding;
 use super::kinds;
 use crate::View;
 
-/// The names under which cameras and viewers reach the fleet for ever, as this node sees them.
+/// This node's view of the permanent DNS names that cameras and viewers use to reach the fleet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StableNames {
     pub leads: BTreeMap<String, Leads>,
-    /// Where they are to lead, by configuration (none: to whoever asks agents for their nodes' words).
+    /// The networks that the names must resolve into (`balancer.addresses`). If empty, they must resolve to addresses
+    /// that poll the agent-check.
     pub places: Vec<Network>,
-    /// From where load balancers ask this node.
+    /// The addresses from which load balancers poll this node.
     pub askers: Vec<IpAddr>,
-    /// Where one of them shows streams.
+    /// Where one of the load balancers serves its web player page.
     pub page: Option<Page>,
 }
 
-/// A balancer's page.
+/// The address of a load balancer's web player page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Page {
     pub is_tls: bool,
@@ -30,7 +31,8 @@ pub struct Page {
 }
 
 impl StableNames {
-    /// As [`mtxfleet_wire::LoadReport::watch`] has it. Viewers come by a name, where there is one: certificates are made out to names.
+    /// Returns the player page URL for [`mtxfleet_wire::LoadReport::watch`]. It uses a DNS name if there is one,
+    /// because certificates are issued for names.
     pub fn watch(&self) -> String {
         let Some(Page { is_tls, at }) = self.page else { return String::new() };
         let leads_there = |(_, leads): &(&String, &Leads)| matches!(leads, Leads::To(to) if to.contains(&at.ip()));
@@ -43,16 +45,16 @@ impl StableNames {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Leads {
     To(Vec<IpAddr>),
-    /// There is no such name, or it has no address.
+    /// The name does not exist or has no address.
     Nowhere,
-    /// Not looked up yet, or no name server says.
+    /// The name has not been resolved yet, or no name server responded.
     Unknown,
 }
 
 pub fn astray(view: View<'_>, names: &StableNames) -> Vec<Finding> {
-    // Of the dead, too: a balancer that asks nobody else is still there.
+    // Include dead nodes, because a load balancer that polled only them still exists.
     let loads = || view.fleet.everyone().filter_map(|member| member.peer.load.as_ref());
-    // A node of a release before does not say where its balancers are.
+    // Nodes that run an older release do not report their load balancers' addresses.
     let all_say = !loads().any(|load| load.balancers.is_some_and(|count| count > 0) && load.balancers_at.is_empty());
     let askers: BTreeSet<IpAddr> = loads().flat_map(|load| &load.balancers_at).copied().collect();
     let is_wrong = |address: &&IpAddr| match names.places.as_slice() {
@@ -62,13 +64,13 @@ pub fn astray(view: View<'_>, names: &StableNames) -> Vec<Finding> {
     let found = |(name, leads): (&String, &Leads)| {
         let why = match leads {
             Leads::Unknown => return None,
-            Leads::Nowhere => "it has no address".to_owned(),
+            Leads::Nowhere => "the name does not resolve".to_owned(),
             Leads::To(addresses) => {
                 let wrong: Vec<String> = addresses.iter().filter(is_wrong).map(ToString::to_string).collect();
                 if wrong.is_empty() {
                     return None;
                 }
-                format!("it leads to {}, where no load balancer is", wrong.join(" and "))
+                format!("resolves to {}, which is not a load balancer", wrong.join(" and "))
             }
         };
         Some(kinds::NAME_ASTRAY.found(name, why))
@@ -76,24 +78,26 @@ pub fn astray(view: View<'_>, names: &StableNames) -> Vec<Finding> {
     names.leads.iter().filter_map(found).collect()
 }
 
-/// The names are to lead to whoever asks agents, and nobody asks any of them.
+/// Reports a problem if the names should resolve to load balancers that poll the agents, but no node is being polled.
 pub fn unasked(view: View<'_>, names: &StableNames) -> Option<Finding> {
     let mut loads = view.fleet.everyone().filter_map(|member| member.peer.load.as_ref());
     let is_expected = !names.leads.is_empty() && names.places.is_empty();
-    // A node of a release before does not say it.
+    // Nodes that run an older release report `None`, which does not count as zero.
     let nobody_asks = is_expected && loads.all(|load| load.balancers == Some(0));
     nobody_asks
-        .then(|| kinds::BALANCER_SILENT.found(&view.settings.id, "none asks any node, and balancer.names lead to some"))
+        .then(|| kinds::BALANCER_SILENT.found(&view.settings.id, "balancer.names is set, but no load balancer polls any node"))
 }
 
-/// Load balancers with an address from which users may come: so may everybody whom these send.
+/// Reports load balancers whose address is within a user's allowed networks. Every client behind such a load balancer
+/// passes that restriction.
 pub fn hiding_clients(view: View<'_>, names: &StableNames) -> Vec<Finding> {
     let lets_in = |asker: &&IpAddr| view.settings.client_networks.iter().any(|network| network.contains(**asker));
     let found = |asker| kinds::CLIENTS_HIDDEN.found(asker, "not in access.balancers");
     names.askers.iter().filter(lets_in).map(found).collect()
 }
 
-/// A balancer that asks from an inner address may be reached at an outer one, or by the other family, which agents do not see.
+/// Whether the two addresses have the same family and scope. A load balancer that polls from a private address may also
+/// have a public address, or one of the other family, that agents never see.
 fn are_comparable(asker: IpAddr, address: IpAddr) -> bool {
     let is_inner = |address: IpAddr| match address {
         IpAddr::V4(address) => address.is_private() || address.is_loopback() || address.is_link_local(),
@@ -116,7 +120,7 @@ mod tests {
         text.parse().expect("an address")
     }
 
-    /// What is wrong with the name after half a minute, where balancers ask the other node from `asker`.
+    /// Returns the problem reported for the name after 30 s, while a load balancer polls the other node from `poller`.
     fn said(leads: Leads, places: &[&str], asker: Option<&str>) -> Option<String> {
         let problem = found("name_astray", leads, places, asker)?;
         assert!(problem.helps.contains(NAME), "{problem:?}");
@@ -129,7 +133,7 @@ mod tests {
         for _ in 0..30 {
             world.after(1_000);
             let mut other = peer("b", Role::Ingestion);
-            let load = other.load.as_mut().expect("said");
+            let load = other.load.as_mut().expect("the peer has a load report");
             load.balancers_at = asker.into_iter().map(ip).collect();
             load.balancers = Some(load.balancers_at.len() as u32);
             load.sampled = world.now.wall;
@@ -157,9 +161,9 @@ mod tests {
         let balancer = Some("10.0.0.3");
         assert_eq!(said(to(&["10.0.0.3"]), &[], balancer), None);
         let wrong = said(to(&["10.0.0.3", "10.0.0.9"]), &[], balancer);
-        assert_eq!(wrong.as_deref(), Some("it leads to 10.0.0.9, where no load balancer is"));
-        assert_eq!(said(Leads::Nowhere, &[], None).as_deref(), Some("it has no address"));
-        assert_eq!(said(Leads::Unknown, &[], balancer), None, "the name server is in trouble, and not the name");
+        assert_eq!(wrong.as_deref(), Some("resolves to 10.0.0.9, which is not a load balancer"));
+        assert_eq!(said(Leads::Nowhere, &[], None).as_deref(), Some("the name does not resolve"));
+        assert_eq!(said(Leads::Unknown, &[], balancer), None, "a name server failure is not a problem with the name");
     }
 
     #[test]
@@ -193,17 +197,17 @@ mod tests {
         }));
         (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
         let problems = world.node.health_view(world.now, "main").problems;
-        let told = problems.iter().find(|problem| problem.problem == "clients_hidden").expect("one does");
+        let told = problems.iter().find(|problem| problem.problem == "clients_hidden").expect("the problem is reported");
         assert_eq!(told.concerns.iter().map(|told| told.name.as_str()).collect::<Vec<_>>(), ["10.0.0.2"]);
     }
 
     #[test]
     fn where_nobody_knows_a_balancers_outer_address_none_is_wrong_until_the_configuration_says_it() {
-        assert_eq!(said(to(&["10.0.0.9"]), &[], None), None, "nobody asks");
+        assert_eq!(said(to(&["10.0.0.9"]), &[], None), None, "no load balancer polls");
         let both = to(&["203.0.113.7", "2001:db8::7"]);
         assert_eq!(said(both.clone(), &[], Some("10.0.0.3")), None);
         assert_eq!(said(both.clone(), &["203.0.113.0/24", "2001:db8::7"], Some("10.0.0.3")), None);
         let wrong = said(both, &["203.0.113.7"], Some("10.0.0.3"));
-        assert_eq!(wrong.as_deref(), Some("it leads to 2001:db8::7, where no load balancer is"));
+        assert_eq!(wrong.as_deref(), Some("resolves to 2001:db8::7, which is not a load balancer"));
     }
 }

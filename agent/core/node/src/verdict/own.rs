@@ -1,5 +1,5 @@
-//! What only this node can see, and tells the others: what its edges find, its load balancers, its MediaMTX's file, workers that
-//! did not hear of its drain, its cloud where it orchestrates.
+//! Detects the problems that only this node can see, and adds them to its gossiped load report. They concern its
+//! adapters, load balancers, MediaMTX configuration and workers, and the cloud if this node is the orchestrator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,31 +19,34 @@ use crate::publishing::Parts;
 use crate::publishing::balancers::Balancers;
 use crate::server::sample::Open;
 
-/// Nobody hears whether such a worker was put right, until the next drain.
+/// How long after a drain a worker that did not acknowledge it is reported. Whether the worker was fixed is unknown
+/// until the next drain.
 const DEAF_FOR: Duration = Duration::from_secs(3_600);
 
-/// Of others' words, such as a cloud's: a report that is too long is not gossiped.
+/// The maximum length of a reason, which may quote external text such as a cloud error. An oversized report would not
+/// be gossiped.
 const WHY_BYTES: usize = 400;
 
-/// What this node's configuration lets one expect.
+/// What this node's configuration implies about its environment. Deviations are reported as problems.
 #[derive(Debug, Clone, Copy)]
 pub struct Expected {
-    /// Where MediaMTX is to ask for streams, on a distribution node.
+    /// The address at which a distribution node's MediaMTX must request streams.
     pub resolver: SocketAddr,
-    /// It has seeds beside itself.
+    /// Whether the node has gossip seeds other than itself.
     pub others: bool,
-    /// Some of them on other machines.
+    /// Whether any of the seeds is on another machine.
     pub elsewhere: bool,
-    /// What `[access]` leaves to anybody (none: there is no such section).
+    /// What `[access]` allows without credentials. `None` if there is no such section.
     pub open: Option<Open>,
-    /// The agent writes MediaMTX's file.
+    /// Whether the agent writes MediaMTX's configuration file.
     pub writes_file: bool,
-    /// The cluster key is being replaced: some nodes use the one, some the other.
+    /// Whether the cluster key is being rotated, so that two keys are in use.
     pub two_keys: bool,
 }
 
 impl Verdict {
-    /// For the next load report. `archive_fails`: why the archive takes nothing.
+    /// Collects this node's own problems for the next load report. `archive_fails` is the archive's upload error, if
+    /// any.
     pub(crate) fn find_own(
         &mut self,
         view: View<'_>,
@@ -58,16 +61,16 @@ impl Verdict {
         let hears_nobody =
             if knows_nobody { view.settings.expected.others && !self.is_last } else { view.is_cut_off() };
         let mut found = Vec::from_iter(hears_nobody.then(|| kinds::HEARS_NOBODY.found(me, "")));
-        // Of two findings of one kind the first is told.
+        // If two reports have the same kind and subject, the first one is used.
         let silent = balancers.missing(view);
         if !silent.is_empty() {
-            found.push(kinds::BALANCER_SILENT.found(me, format!("nothing comes from {}", silent.join(", "))));
+            found.push(kinds::BALANCER_SILENT.found(me, format!("no polls from {}", silent.join(", "))));
         }
         found.extend(names::astray(view, &self.names));
         found.extend(names::hiding_clients(view, &self.names));
         found.extend(self.diagnostics.iter().cloned());
         found.extend(names::unasked(view, &self.names));
-        // Where it knows nobody at all, that is told.
+        // A node that knows no peers at all reports `hears_nobody` instead.
         let is_apart = view.settings.expected.elsewhere && !of.health.probing.has_met && !knows_nobody;
         found.extend(is_apart.then(|| kinds::SEEDS_SILENT.found(me, "")));
         found.extend(archive_fails.map(|why| kinds::ARCHIVE_FAILS.found(me, why)));
@@ -84,8 +87,8 @@ impl Verdict {
         found.extend(other_file(view, cameras_publish).map(|why| kinds::OTHER_FILE.found(me, why)));
         let drain = of.drain.view(now);
         let deaf = drain.iter().flat_map(|drain| deaf(drain, view));
-        found.extend(deaf.map(|worker| kinds::WORKER_DEAF.found(worker, format!("it reads at {me}"))));
-        // What is worse is not left out for what is many.
+        found.extend(deaf.map(|worker| kinds::WORKER_DEAF.found(worker, format!("connected to {me}"))));
+        // Sort by severity, so that truncation drops the least severe problems.
         found.sort_by_key(|finding| std::cmp::Reverse(kinds::Kind::of(&finding.problem).map(|kind| kind.severity)));
         found.truncate(Finding::SAID);
         for Finding { concerned, .. } in &mut found {
@@ -95,15 +98,15 @@ impl Verdict {
     }
 }
 
-/// Which disk is full, and what it lacks: the others know only that one is.
+/// Reports a full disk with its directory and free space. Other nodes know only that the disk check failed.
 fn disk(view: View<'_>, health: &HealthReport) -> Option<Finding> {
     let is_told = view.state != NodeState::Offline && health.ills.contains(&Ill::Disk);
     let why = view.full_disk().filter(|_| is_told)?;
-    let asks = if health.hopeless { "; it asks to be replaced" } else { "" };
+    let asks = if health.hopeless { "; the node has asked to be replaced" } else { "" };
     Some(kinds::DISK_FULL.found(&view.settings.id, why + asks))
 }
 
-/// What the cloud does not do for the role that this node orchestrates.
+/// Reports the cloud's failures for the role that this node orchestrates.
 fn refused_by_cloud(role: Role, notes: Vec<Note>) -> Option<Finding> {
     let is_of_cloud = |note: &Note| {
         matches!(
@@ -115,8 +118,8 @@ fn refused_by_cloud(role: Role, notes: Vec<Note>) -> Option<Finding> {
     kinds::CLOUD_FAILS.found_for(role, notes.map(|note| note.to_string()))
 }
 
-/// Cameras that MediaMTX pulls by its own file and that nobody delivers, and since when. Of those that the fleet `manages` the
-/// inventory's own part tells.
+/// Returns the cameras in MediaMTX's own configuration file that no node delivers, with the time at which each stopped.
+/// Cameras that the fleet `manages` are reported by the `cameras` module instead.
 fn silent_paths(
     view: View<'_>,
     before: &BTreeMap<StreamName, Mono>,
@@ -135,76 +138,78 @@ fn silent_paths(
     since_when(before, view.now.mono, silent.filter(|stream| !manages(stream) && !delivers(stream)))
 }
 
-/// Not all of very many: what else is wrong has to be told, too.
+/// Reports cameras from MediaMTX's own file that send no data. They may fill only half of the report, to leave room for
+/// other problems.
 fn told_of_paths(view: View<'_>, silent: &BTreeMap<StreamName, Mono>) -> impl Iterator<Item = Finding> {
     let lasts = silent.iter().filter(move |(_, since)| view.now.mono.since(**since) >= UNREACHABLE_AFTER);
     let unit = match view.settings.facts.unit.as_str() {
         "" => "mediamtx".to_owned(),
         unit => format!("mediamtx@{unit}"),
     };
-    let why = format!("a path of mediamtx.yml at {}; `journalctl -u {unit}` there says why", view.settings.id);
+    let why = format!("defined in mediamtx.yml on {}; run `journalctl -u {unit}` there for the reason", view.settings.id);
     lasts.take(Finding::SAID / 2).map(move |(stream, _)| kinds::CAMERA_SILENT.found(stream, why.as_str()))
 }
 
-/// What shows that a MediaMTX that is up runs with another file. `cameras_publish`: not all are pulled.
+/// Returns the evidence that a running MediaMTX uses the wrong configuration file. `cameras_publish` means that the
+/// fleet has publishing cameras.
 fn other_file(view: View<'_>, cameras_publish: bool) -> Option<String> {
     if view.server.health != ServerHealth::Up {
         return None;
     }
     let is_foreign = view.settings.expected.writes_file && view.server.own_file.lacks_fleet;
-    let login = is_foreign.then(|| "it does not know the fleet's own login".to_owned());
-    // A login that waits until nobody is connected is told with what ends that.
+    let login = is_foreign.then(|| "the fleet's own user is missing".to_owned());
+    // A pending change of `authMethod` is reported as a pending setting, with its own remedy.
     let lets_in = lets_in(view).filter(|_| !view.server.waits_for("authMethod"));
     let signs = [lets_in, leads_nowhere(view, cameras_publish), login];
     let signs: Vec<String> = signs.into_iter().flatten().collect();
     (!signs.is_empty()).then(|| signs.join("; "))
 }
 
-/// Who gets in past `[access]`.
+/// Describes any anonymous access that MediaMTX allows and `[access]` forbids.
 fn lets_in(view: View<'_>) -> Option<String> {
     let (seen, wanted) = view.server.own_file.open.zip(view.settings.expected.open)?;
     let does = match (seen.publish && !wanted.publish, seen.watch && !wanted.watch) {
         (false, false) => return None,
-        (true, false) => "publishes",
-        (false, true) => "watches",
-        (true, true) => "publishes and watches",
+        (true, false) => "publish",
+        (false, true) => "read",
+        (true, true) => "publish and read",
     };
-    Some(format!("anybody {does} without a login, whatever [access] says"))
+    Some(format!("anyone can {does} without credentials, although [access] forbids it"))
 }
 
-/// Why cameras or readers find nothing.
+/// Describes the path that MediaMTX's configuration lacks for this node's role, if any.
 fn leads_nowhere(view: View<'_>, cameras_publish: bool) -> Option<String> {
     let takes = view.server.own_file.takes.as_ref()?;
     let resolver = view.settings.expected.resolver;
     match view.role() {
         Role::Distribution if !takes.asks.contains(&resolver.port()) => {
-            Some(format!("no path in it leads to this agent, at {resolver}"))
+            Some(format!("no path requests streams from this agent at {resolver}"))
         }
         Role::Ingestion if !takes.publishers && (cameras_publish || view.settings.cameras.is_none()) => {
-            Some("no path in it takes a camera that publishes".to_owned())
+            Some("no path accepts publishing cameras".to_owned())
         }
         Role::Distribution | Role::Ingestion => None,
     }
 }
 
-/// Whether all others have left service. Gossip forgets them some time later; `before` is what was so until then.
+/// Whether all other nodes have left service. Once gossip has forgotten them, the previous result (`before`) is kept.
 fn is_last(view: View<'_>, before: bool) -> bool {
     let mut others = view.fleet.others().peekable();
     if others.peek().is_none() {
         return before;
     }
-    // One that is drained says that it leaves, and is forgotten at once.
+    // A drained node announces that it is leaving, and gossip then forgets it immediately.
     others.all(|member| member.has_left())
 }
 
-/// Of `host:port`.
+/// Returns the host part of `host:port`.
 pub fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// Workers that had all the time there is to say that they heard of the drain, and did not.
+/// Returns the workers that did not acknowledge the drain notice although they had the whole first phase to do so.
 fn deaf<'a>(drain: &'a DrainView, view: View<'_>) -> BTreeSet<&'a WorkerId> {
-    // One that is over was perhaps cancelled in its first phase, which is then the last that it names.
+    // A finished drain that lists only one phase was cancelled during that phase.
     let had_time = drain.phase.map_or(drain.phases.len() > 1, |phase| phase > Phase::PreNotification);
     let is_of_now = drain.record.as_ref().is_none_or(|record| view.now.wall.since(record.ended) < DEAF_FOR);
     let stayed = |leg: &&LegOutcome| matches!(leg.how, LegEnd::Here | LegEnd::Disconnected) && !leg.acknowledged;
@@ -223,7 +228,7 @@ mod tests {
     use crate::server::sample::{MachineSample, OwnFile, PathSample, ServerSample};
     use crate::tests::{World, peer, stream};
 
-    /// Whom a problem concerns, after seconds in each of which this is seen.
+    /// Runs `see` once per second, then returns the subjects of `problem`.
     fn told(world: &mut World, problem: &kinds::Kind, seconds: u64, see: &dyn Fn(&mut World)) -> Vec<String> {
         for _ in 0..seconds {
             see(world.after(1_000));
@@ -252,7 +257,7 @@ mod tests {
         };
         let mut world = World::serving(Role::Ingestion);
         assert_eq!(told(&mut world, &kinds::CAMERA_SILENT, 12, &see), [] as [&str; 0]);
-        let dead = |unit| format!("dead (a path of mediamtx.yml at me; `journalctl -u {unit}` there says why)");
+        let dead = |unit| format!("dead (defined in mediamtx.yml on me; run `journalctl -u {unit}` there for the reason)");
         assert_eq!(told(&mut world, &kinds::CAMERA_SILENT, 5, &see), [dead("mediamtx")]);
         world.node.settings.facts.unit = "second".to_owned();
         assert_eq!(told(&mut world, &kinds::CAMERA_SILENT, 3, &see), [dead("mediamtx@second")]);
@@ -267,7 +272,7 @@ mod tests {
             drop(world.apply(Event::Machine(MachineSample { disk_free, ..MachineSample::default() })));
         };
         let found = told(&mut world, &kinds::DISK_FULL, 60, &see);
-        assert_eq!(found, ["me (1.0 GiB free at /recordings, 5.0 GiB wanted)"]);
+        assert_eq!(found, ["me (1.0 GiB free at /recordings, 5.0 GiB required)"]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What is wrong in a fleet, and what the verdict says of it, on virtual time.
+//! Tests which problems the health summary reports for each kind of fault in a fleet. The tests run on virtual time.
 
 mod balancers;
 
@@ -20,10 +20,10 @@ use crate::event::{Event, Ticket, Via};
 use crate::server::sample::{FileWord, Open, OwnFile, PathSample, ServerProblem, ServerSample, Takes};
 use crate::tests::{World, answer, id, peer, settings, stream, worker_session};
 
-/// Of what a node says of itself.
+/// A change to a node's load report.
 type Change = Box<dyn Fn(&mut LoadReport)>;
 
-/// `me` is a distribution node; beside it, unless a test says otherwise, all of these are well.
+/// Returns three healthy peers. The node under test, `me`, is a distribution node unless a test sets another role.
 fn fleet() -> Vec<Peer> {
     vec![peer("b", Role::Ingestion), peer("c", Role::Ingestion), peer("d", Role::Distribution)]
 }
@@ -31,7 +31,7 @@ fn fleet() -> Vec<Peer> {
 fn with(name: &str, change: impl Fn(&mut LoadReport)) -> Vec<Peer> {
     let mut fleet = fleet();
     let load = fleet.iter_mut().find(|peer| peer.node == id(name)).and_then(|peer| peer.load.as_mut());
-    change(load.expect("it is in the fleet"));
+    change(load.expect("the node is in the fleet"));
     fleet
 }
 
@@ -41,7 +41,7 @@ fn world() -> World {
     world
 }
 
-/// Some seconds, in each of which all say the same again.
+/// Advances time by `seconds`. Every second, each live peer repeats its report with a new timestamp.
 fn pass(world: &mut World, seconds: u64, fleet: &[Peer]) -> Vec<Effect> {
     let mut effects = Vec::new();
     for _ in 0..seconds {
@@ -58,7 +58,7 @@ fn pass(world: &mut World, seconds: u64, fleet: &[Peer]) -> Vec<Effect> {
     effects
 }
 
-/// Events of the verdict.
+/// Returns the names of the `problem.*` events among the effects.
 fn said(effects: &[Effect]) -> Vec<&'static str> {
     let name = |effect: &Effect| if let Effect::Announce(event) = effect { Some(event.what.name()) } else { None };
     effects.iter().filter_map(name).filter(|name| name.starts_with("problem.")).collect()
@@ -68,7 +68,7 @@ fn verdict(world: &World) -> HealthView {
     world.node.health_view(world.now, "main")
 }
 
-/// Names of the problems, and whom each concerns.
+/// Returns the ID of each problem with the names of its subjects.
 fn told(view: &HealthView) -> Vec<(&str, Vec<&str>)> {
     let problems = view.problems.iter();
     problems.map(|of| (of.problem.as_str(), of.concerns.iter().map(|who| who.name.as_str()).collect())).collect()
@@ -83,7 +83,7 @@ fn all_well_is_said_when_it_is_so_and_not_before_anybody_can_know() {
     pass(&mut world, 10, &fleet());
     let view = verdict(&world);
     assert!(view.well, "{view:?}");
-    assert_eq!(view.summary, "All well: 2 ingestion and 2 distribution node(s) serve, and 0 camera(s) deliver.");
+    assert_eq!(view.summary, "All well: 2 ingestion and 2 distribution node(s) in service, 0 camera(s) streaming.");
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn an_agent_that_was_restarted_and_does_not_hear_its_mediamtx_says_so_and_not_th
         verdict(&world)
     };
     let view = pass(20);
-    assert!(!view.well && view.problems.is_empty() && view.summary.contains("has not heard its MediaMTX"), "{view:?}");
+    assert!(!view.well && view.problems.is_empty() && view.summary.contains("has not reached MediaMTX"), "{view:?}");
     assert_eq!(told(&pass(50)), [("mediamtx_away", vec!["me"])]);
 }
 
@@ -119,7 +119,7 @@ fn what_ails_a_node_is_told_within_seconds_with_its_name_and_is_over_when_it_is(
         ("redis_away", Box::new(|load| load.redis = Some(false))),
         ("mediamtx_settings", Box::new(|load| load.notes = vec!["an old one".into()])),
         ("open_to_all", Box::new(|load| load.anybody_publishes = Some(true))),
-        // Two minutes ahead.
+        // The clock is two minutes ahead.
         ("clock_off", Box::new(|load| load.sampled = UnixMillis(120_000))),
     ];
     for (problem, change) in cases {
@@ -129,9 +129,9 @@ fn what_ails_a_node_is_told_within_seconds_with_its_name_and_is_over_when_it_is(
         let view = verdict(&world);
         assert_eq!(told(&view), [(problem, vec!["b"])], "{view:?}");
         assert_eq!(view.well, view.severity() == Severity::Note, "{view:?}");
-        assert_eq!(said(&effects), [] as [&str; 0], "b comes first, and says it");
+        assert_eq!(said(&effects), [] as [&str; 0], "node b sorts first, so it emits the event");
         pass(&mut world, 4, &fleet());
-        assert_eq!(told(&verdict(&world)), [], "{problem} is over");
+        assert_eq!(told(&verdict(&world)), [], "{problem} is cleared");
     }
 }
 
@@ -152,7 +152,7 @@ fn what_helps_cuts_nobody_off_who_waits_for_new_settings_and_names_the_file_that
     assert_eq!(helps(&has_other_port(1)), "mtxfleet apply b");
     let mut fleet = with("b", |load| load.findings = vec![kinds::CONFIG_REFUSED.found("b", "")]);
     assert_eq!(helps(&fleet), "on b: mtxfleet check-config /etc/mtxfleet/agent.toml");
-    fleet[0].facts.as_mut().expect("said").config = "/srv/b.toml".to_owned();
+    fleet[0].facts.as_mut().expect("the peer has facts").config = "/srv/b.toml".to_owned();
     assert_eq!(helps(&fleet), "on b: mtxfleet check-config /srv/b.toml");
 }
 
@@ -165,7 +165,7 @@ fn the_first_node_that_lives_says_what_is_new_and_what_is_over_once() {
     assert_eq!(said(&pass(&mut world, 10, &fleet())), [] as [&str; 0]);
     let without_redis = with("b", |load| load.redis = Some(false));
     assert_eq!(said(&pass(&mut world, 20, &without_redis)), ["problem.found"]);
-    assert_eq!(said(&pass(&mut world, 1, &fleet())), [] as [&str; 0], "one report may be late");
+    assert_eq!(said(&pass(&mut world, 1, &fleet())), [] as [&str; 0], "a single report may be late");
     assert_eq!(said(&pass(&mut world, 20, &fleet())), ["problem.solved"]);
 }
 
@@ -177,7 +177,7 @@ fn a_dead_node_and_a_role_without_any_are_told() {
     dying.iter_mut().filter(|peer| peer.node != id("b")).for_each(|peer| peer.alive = false);
     pass(&mut world, 8, &dying);
     assert_eq!(told(&verdict(&world)), [("node_dead", vec!["c", "d"])]);
-    dying[0].load.as_mut().expect("said").state = NodeState::Draining;
+    dying[0].load.as_mut().expect("the peer has a load report").state = NodeState::Draining;
     pass(&mut world, 5, &dying);
     let view = verdict(&world);
     assert!(told(&view).contains(&("nobody_serves", vec!["ingestion"])), "{view:?}");
@@ -206,14 +206,14 @@ fn a_node_that_never_met_another_machine_says_so_though_it_hears_its_neighbour()
     let (mut world, _) = World::with(settings, None);
     let mut is_told = |host: &str, seconds: u64| {
         let mut other = peer("b", Role::Ingestion);
-        other.facts.as_mut().expect("said").gossip = format!("{host}:8946");
+        other.facts.as_mut().expect("the peer has facts").gossip = format!("{host}:8946");
         pass(&mut world, seconds, &[other]);
         told(&verdict(&world)).contains(&("seeds_silent", vec!["me"]))
     };
-    assert!(!is_told("me", 8), "others may be on their way");
+    assert!(!is_told("me", 8), "other nodes may still be starting");
     assert!(is_told("me", 8));
     assert!(!is_told("b", 8));
-    assert!(!is_told("me", 20), "it has met one");
+    assert!(!is_told("me", 20), "the node has reached another host before");
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn a_camera_that_published_and_is_gone_is_missed_until_another_node_has_it() {
     (at[0].node, at[1].node) = (id("b"), id("c"));
     pass(&mut world, 10, &at);
     assert_eq!(told(&verdict(&world)), []);
-    // Somebody tried a stream for a minute: ten minutes later nobody misses it.
+    // A stream that was published for only a minute was probably a test, so it is forgotten after ten minutes.
     pass(&mut world, 700, &fleet());
     assert_eq!(told(&verdict(&world)), []);
 }
@@ -311,12 +311,12 @@ fn a_server_that_lets_anybody_in_past_access_is_a_problem_and_without_access_it_
     assert_eq!(told(None, all, false), (false, vec!["open_to_all: ".to_owned()]));
     assert_eq!(told(Some(watch), watch, false), (true, Vec::new()));
     let by_agent = told(Some(Open { publish: true, watch: false }), nobody, false);
-    assert_eq!(by_agent, (false, vec!["open_to_all: ".to_owned()]), "MediaMTX asks the agent, which lets anybody in");
+    assert_eq!(by_agent, (false, vec!["open_to_all: ".to_owned()]), "MediaMTX delegates to the agent, which allows anonymous publishing");
     let wrong = |why: &str| (false, vec![format!("other_file: {why}")]);
-    let past = "without a login, whatever [access] says";
-    assert_eq!(told(Some(nobody), all, false), wrong(&format!("anybody publishes and watches {past}")));
-    assert_eq!(told(Some(nobody), watch, false), wrong(&format!("anybody watches {past}")));
-    assert_eq!(told(None, watch, true), wrong("it does not know the fleet's own login"));
+    let past = "without credentials, although [access] forbids it";
+    assert_eq!(told(Some(nobody), all, false), wrong(&format!("anyone can publish and read {past}")));
+    assert_eq!(told(Some(nobody), watch, false), wrong(&format!("anyone can read {past}")));
+    assert_eq!(told(None, watch, true), wrong("the fleet's own user is missing"));
     for (waits, is_told) in [("authMethod", false), ("runOnReady", true)] {
         let (_, problems) = told_while(waits, Some(nobody), all, false);
         let has = |kind: &str| problems.iter().any(|told| told.starts_with(kind));
@@ -353,7 +353,7 @@ fn nobody_is_missed_as_an_orchestrator_of_a_role_whose_nodes_are_none() {
         fleet.iter_mut().filter(|peer| peer.node != id("d")).for_each(|peer| peer.terms = Some(terms.clone()));
         fleet
     };
-    // This node is of the other role, and no candidate itself.
+    // The node under test has the other role and is not a candidate itself.
     for (candidate, cannot_grow, is_missed) in [(false, true, false), (true, true, true), (false, false, true)] {
         let mut world = world();
         pass(&mut world, 25, &says(candidate, cannot_grow));
@@ -369,20 +369,20 @@ fn the_last_node_of_a_fleet_misses_nobody_who_was_drained() {
     let (mut world, _) = World::with(settings, None);
     world.apply(Event::Registry { reachable: true });
     pass(&mut world, 10, &[]);
-    assert_eq!(told(&verdict(&world)), [("hears_nobody", vec!["me"])], "it has seeds, and never heard them");
+    assert_eq!(told(&verdict(&world)), [("hears_nobody", vec!["me"])], "the node has seeds but never reached them");
     let mut others = vec![peer("b", Role::Distribution), peer("c", Role::Distribution)];
     pass(&mut world, 10, &others);
     for (of, state) in others.iter_mut().zip([NodeState::Offline, NodeState::Draining]) {
-        of.load.as_mut().expect("said").state = state;
+        of.load.as_mut().expect("the peer has a load report").state = state;
     }
     pass(&mut world, 10, &others);
     others.iter_mut().for_each(|peer| peer.alive = false);
     pass(&mut world, 4, &others);
-    assert_eq!(told(&verdict(&world)), [], "they are silent");
+    assert_eq!(told(&verdict(&world)), [], "the drained peers have stopped responding");
     others.pop();
     pass(&mut world, 10, &others);
     pass(&mut world, 10, &[]);
-    assert_eq!(told(&verdict(&world)), [], "gossip has forgotten them");
+    assert_eq!(told(&verdict(&world)), [], "gossip has forgotten the drained peers");
 }
 
 #[test]
@@ -430,25 +430,25 @@ fn an_order_that_only_asks_changes_nothing_and_says_who_would_move() {
     let ask = |force| DrainOrder { force, dry_run: true, ..DrainOrder::default() };
     let effects = world.apply(Event::DrainOrdered { ticket: Ticket(1), order: ask(false) });
     let view = answer(&effects).expect("answered").as_ref().expect("admitted");
-    let outlook = view.outlook.as_ref().expect("it is no drain");
+    let outlook = view.outlook.as_ref().expect("a dry run returns a preview");
     assert_eq!(outlook.legs.len(), 1);
     assert_eq!(outlook.legs[0].candidates.len(), 2, "{outlook:?}");
     assert_eq!((view.phase, view.record.is_none()), (None::<Phase>, true));
     let hurried = DrainOrder { within_seconds: Some(30), ..ask(false) };
     let hurried = world.apply(Event::DrainOrdered { ticket: Ticket(1), order: hurried });
     let hurried =
-        answer(&hurried).expect("answered").as_ref().expect("admitted").outlook.as_ref().expect("it is no drain");
-    assert!(hurried.viewer_window < outlook.viewer_window, "less time is left to viewers");
+        answer(&hurried).expect("answered").as_ref().expect("admitted").outlook.as_ref().expect("a dry run returns a preview");
+    assert!(hurried.viewer_window < outlook.viewer_window, "viewers get less time");
     assert!(!effects.iter().any(|effect| matches!(effect, Effect::Admit { .. } | Effect::Announce(_))), "{effects:?}");
     world.apply(Event::Peers(vec![peer("b", Role::Distribution)]));
     let effects = world.apply(Event::DrainOrdered { ticket: Ticket(1), order: ask(false) });
-    assert!(answer(&effects).expect("answered").is_err(), "too few would be left");
+    assert!(answer(&effects).expect("answered").is_err(), "too few nodes would remain");
     world.apply(Event::Reloaded(Box::new(NodeSettings { minimum: 1, ..settings(Role::Distribution) })));
     let effects = world.apply(Event::DrainOrdered { ticket: Ticket(1), order: ask(false) });
-    assert!(answer(&effects).expect("answered").is_ok(), "fewer need to be left by now");
+    assert!(answer(&effects).expect("answered").is_ok(), "the minimum is now lower");
 }
 
-/// Its record, once nobody is left.
+/// Lets the drain finish with no clients connected and returns its record.
 fn drained(world: &mut World) -> DrainRecord {
     for _ in 0..100 {
         world.after(200).look(&[]);
@@ -472,7 +472,7 @@ fn frames_that_a_worker_missed_by_a_drain_are_in_its_record_and_those_of_before_
     world.look(&[worker_session("a")]);
     let order = DrainOrder { force: true, ..DrainOrder::default() };
     world.apply(Event::DrainOrdered { ticket: Ticket(1), order });
-    let drain = || world.node.drain_view(world.now.mono).expect("it drains").drain;
+    let drain = || world.node.drain_view(world.now.mono).expect("the node is draining").drain;
     let worker = || WorkerId::new("w-a").expect("valid");
     let leg = |name: &str| LegId::new(name).expect("valid");
     let missed = |missed_frames| StitchCounters { missed_frames, ..StitchCounters::default() };
@@ -507,7 +507,7 @@ fn what_helps_is_said_for_the_second_node_of_a_machine_too() {
     assert_eq!(helps(&kinds::MEDIAMTX_AWAY), "on NAME: systemctl restart mediamtx@distribution");
     let both = "on NAME: systemctl restart mtxfleet@distribution && systemctl restart mediamtx@distribution";
     assert_eq!(helps(&kinds::OTHER_FILE), both);
-    assert_eq!(helps(&kinds::BALANCER_SILENT), kinds::BALANCER_SILENT.helps, "a machine has one");
+    assert_eq!(helps(&kinds::BALANCER_SILENT), kinds::BALANCER_SILENT.helps, "a machine has only one load balancer");
 }
 
 #[test]

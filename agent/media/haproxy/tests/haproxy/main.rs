@@ -1,4 +1,4 @@
-//! The balancer with the real HAProxy, before nodes that only say who they are.
+//! Tests the balancer with a real HAProxy in front of mock nodes that respond with their own name.
 
 mod stage;
 
@@ -7,7 +7,7 @@ use std::time::Duration;
 use mtxfleet_wire::{NodeState, Role};
 use stage::{READ_FROM, Stage, haproxy};
 
-/// What a launched node may take until it has its share.
+/// The maximum time until a new node gets its share of the traffic.
 const SOON: Duration = Duration::from_secs(2);
 
 #[tokio::test]
@@ -59,7 +59,7 @@ async fn nobody_lands_at_a_drained_node_whose_agent_is_away_while_haproxy_is_rel
     balancer.wait_until("all serve", async || balancer.homes().await.len() == 3).await;
     stage.node("dist-2").turn(NodeState::Offline, "drain");
     balancer.wait_until("dist-2 is out", async || balancer.open_in("dist-2").await.is_empty()).await;
-    balancer.wait_until("that is written", async || balancer.starts_closed("dist-2")).await;
+    balancer.wait_until("the state file is updated", async || balancer.starts_closed("dist-2")).await;
     stage.node("dist-2").take_agent_away();
 
     for kill in [false, true] {
@@ -72,7 +72,7 @@ async fn nobody_lands_at_a_drained_node_whose_agent_is_away_while_haproxy_is_rel
         balancer
             .wait_until("another worker serves", async || {
                 let map = balancer.map().await;
-                assert!(kill || !map.contains(&None), "a reload refuses nobody: {map:?}");
+                assert!(kill || !map.contains(&None), "a reload must not refuse connections: {map:?}");
                 assert!(!map.contains(&Some("dist-2".to_owned())), "killed: {kill}");
                 assert_eq!(balancer.open_in("dist-2").await, [""; 0], "killed: {kill}");
                 !map.contains(&None) && balancer.worker().await != worker
@@ -128,14 +128,14 @@ async fn a_renewed_certificate_is_shown_and_whoever_reads_goes_on() {
 
     std::fs::write(stage.certificate(), "half of a renewal").unwrap();
     stage.launch("dist-2").await;
-    balancer.wait_until("the fleet is followed all the same", async || balancer.homes().await.len() == 2).await;
-    let mut reader = balancer.reader(&first).await.expect("the old one goes on");
+    balancer.wait_until("the new node is added despite the broken certificate", async || balancer.homes().await.len() == 2).await;
+    let mut reader = balancer.reader(&first).await.expect("the old certificate is still served");
     let node = reader.node().await;
     assert!(node.is_some());
     let second = stage.renew_certificate().expect("openssl is there");
-    balancer.wait_until("the new one is shown", async || balancer.reader(&second).await.is_some()).await;
-    balancer.wait_until("the old one is gone", async || balancer.reader(&first).await.is_none()).await;
-    assert_eq!(reader.node().await, node, "who came before");
+    balancer.wait_until("the new certificate is served", async || balancer.reader(&second).await.is_some()).await;
+    balancer.wait_until("the old certificate is no longer served", async || balancer.reader(&first).await.is_none()).await;
+    assert_eq!(reader.node().await, node, "the existing reader stays connected");
 }
 
 #[tokio::test]
@@ -147,12 +147,12 @@ async fn nodes_that_speak_tls_only_are_read_beside_others() {
     }
     stage.launch("dist-1").await;
     let balancer = stage.balancer("lb-1", &haproxy).await;
-    balancer.wait_until("one of its file", async || balancer.homes().await == ["dist-1"]).await;
+    balancer.wait_until("the node from the configuration file serves", async || balancer.homes().await == ["dist-1"]).await;
     stage.launch_with_tls("dist-2").await;
-    balancer.wait_until("one that it is told of", async || balancer.homes().await.len() == 2).await;
+    balancer.wait_until("the node added at runtime serves", async || balancer.homes().await.len() == 2).await;
 }
 
-/// Longer than a merge is to wait.
+/// Tests that are too slow to run before every merge.
 mod soak {
     use super::*;
 
@@ -203,7 +203,7 @@ mod soak {
         }
         let balancer = stage.balancer("lb-1", &haproxy).await;
         balancer.wait_until("all serve", async || balancer.homes().await.len() == 3).await;
-        // An agent says `ready` for some seconds only.
+        // An agent sends `ready` for only a few seconds.
         stage.node("dist-3").turn(NodeState::Active, "up 100%");
         balancer
             .wait_until("an operator's drain lasts", async || {
@@ -213,12 +213,12 @@ mod soak {
             .await;
         stage.node("dist-2").turn(NodeState::Offline, "drain");
         balancer.wait_until("only one serves", async || balancer.homes().await == ["dist-1"]).await;
-        balancer.wait_until("that is written", async || balancer.starts_closed("dist-2")).await;
+        balancer.wait_until("the state file is updated", async || balancer.starts_closed("dist-2")).await;
 
         let balancer = balancer.end();
-        // It said `ready` while nobody listened.
+        // The node returns to service, and HAProxy misses the agent's `ready`.
         stage.node("dist-2").turn(NodeState::Active, "up 100%");
-        assert_eq!(balancer.homes().await, ["dist-1"], "HAProxy goes on without it");
+        assert_eq!(balancer.homes().await, ["dist-1"], "HAProxy keeps running without the balancer");
         let balancer = stage.start_again(balancer, &haproxy).await;
         balancer.wait_until("dist-2 is back", async || balancer.homes().await == ["dist-1", "dist-2"]).await;
     }

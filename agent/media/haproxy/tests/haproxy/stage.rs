@@ -1,4 +1,4 @@
-//! Nodes that only say who they are, and a balancer in front of them.
+//! The test harness, with mock nodes that respond with their own name and a balancer in front of them.
 
 use std::collections::BTreeSet;
 use std::error::Error as _;
@@ -23,16 +23,16 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-/// Only a failure waits so long, and a machine may be busy.
+/// The timeout for all waits. It is long because the machine may be busy, and only a failing test reaches it.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Enough for each of some nodes to be the home of one.
+/// The number of test streams, which is enough for every node to get at least one.
 const STREAMS: usize = 40;
 
-/// The backends that a distribution node is in.
+/// The backends that contain a distribution node.
 pub const READ_FROM: [&str; 4] = ["distribution_hls", "distribution_players", "distribution_rtsp", "distribution_whep"];
 
-/// `$HAPROXY_BIN`, or the one that is installed.
+/// Returns `$HAPROXY_BIN` or the installed HAProxy, or `None` if there is neither.
 pub fn haproxy() -> Option<PathBuf> {
     let named = std::env::var_os("HAPROXY_BIN").map(PathBuf::from);
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -47,11 +47,11 @@ pub fn haproxy() -> Option<PathBuf> {
 #[derive(Debug)]
 pub struct Node {
     member: Mutex<MemberView>,
-    /// What its agent answers HAProxy; empty: the agent is away.
+    /// The agent's response to HAProxy's agent check. An empty string means that the agent is down.
     word: Mutex<&'static str>,
-    /// Streams that are read here, and whether over HLS.
+    /// The streams that are read on this node, each with whether it is read over HLS.
     read: Mutex<Vec<(&'static str, bool)>>,
-    /// The addresses by which players of HLS have opened streams here.
+    /// The URLs with which HLS players have opened streams on this node.
     opened: Mutex<Vec<String>>,
 }
 
@@ -66,7 +66,7 @@ impl Node {
         *self.word.lock().unwrap() = "";
     }
 
-    /// Another machine has its address from now on.
+    /// Simulates a different node taking over this node's address.
     pub fn rename(&self, name: &str) {
         self.member.lock().unwrap().node = NodeId::new(name).unwrap();
     }
@@ -113,7 +113,7 @@ impl Node {
 #[derive(Debug)]
 pub struct Stage {
     nodes: Arc<Mutex<Vec<Arc<Node>>>>,
-    /// Of HLS and WHEP on every node.
+    /// The HLS and WHEP ports, which are the same on every node.
     players: [u16; 2],
     folder: tempfile::TempDir,
 }
@@ -138,7 +138,7 @@ impl Stage {
         self.launch_node(name, role, None).await;
     }
 
-    /// Its RTSP server speaks TLS only, with the certificate that [`Self::renew_certificate`] has made.
+    /// Launches a node whose RTSP server accepts only TLS, using the certificate from [`Self::renew_certificate`].
     pub async fn launch_with_tls(&mut self, name: &str) {
         let [certificate, key] = ["tls.crt", "tls.key"].map(|name| self.folder.path().join(name));
         let certificate = CertificateDer::from_pem_file(certificate).unwrap();
@@ -147,10 +147,10 @@ impl Stage {
         self.launch_node(name, Role::Distribution, Some(TlsAcceptor::from(Arc::new(config)))).await;
     }
 
-    /// At an address of its own, since all have the same ports for players.
+    /// Launches a node on its own loopback address, because all nodes use the same player ports.
     async fn launch_node(&mut self, name: &str, role: Role, tls: Option<TlsAcceptor>) {
         let ip = next_address();
-        // First, or one of the others may be given such a port.
+        // Bind the fixed ports first, so that they are not assigned to the other listeners.
         let players = [listen_at(ip, self.players[0]).await, listen_at(ip, self.players[1]).await];
         let [rtsp, check, http] = [listen_at(ip, 0).await, listen_at(ip, 0).await, listen_at(ip, 0).await];
         let address = |listener: &TcpListener| listener.local_addr().unwrap();
@@ -204,13 +204,13 @@ impl Stage {
         });
     }
 
-    /// Starts one that knows the first node's agent only.
+    /// Starts a balancer that is configured with only the first node's agent.
     pub async fn balancer(&self, name: &str, haproxy: &Path) -> Front<AbortHandle> {
         self.start_again(self.front(name, false).await, haproxy).await
     }
 
     async fn front(&self, name: &str, has_tls: bool) -> Front<()> {
-        // HAProxy binds them later: no other test has this address.
+        // HAProxy binds these ports later. No other test uses this address, so they stay free.
         let ip = next_address();
         let free = [listen_at(ip, 0).await, listen_at(ip, 0).await, listen_at(ip, 0).await, listen_at(ip, 0).await];
         let [bind, ingestion, hls, whep] = free.each_ref().map(|listener| listener.local_addr().unwrap());
@@ -218,7 +218,7 @@ impl Stage {
         Front { bind, ingestion, players: [hls, whep], tls, dir: self.folder.path().join(name), task: () }
     }
 
-    /// The same, with the certificate that [`Self::renew_certificate`] has made.
+    /// Starts a balancer that serves TLS with the certificate from [`Self::renew_certificate`].
     pub async fn balancer_with_tls(&self, name: &str, haproxy: &Path) -> Front<AbortHandle> {
         self.start_again(self.front(name, true).await, haproxy).await
     }
@@ -227,7 +227,8 @@ impl Stage {
         self.folder.path().join("live.pem")
     }
 
-    /// Gives its fingerprint; `None`, loudly, where there is no openssl.
+    /// Generates a new certificate and returns its fingerprint. If openssl is missing, prints a warning and returns
+    /// `None`.
     pub fn renew_certificate(&self) -> Option<String> {
         let openssl = |command: &str| {
             let mut run = std::process::Command::new("openssl");
@@ -249,13 +250,13 @@ impl Stage {
         Some(said.trim().split_once('=').unwrap().1.to_owned())
     }
 
-    /// What one says that is to listen at the same addresses, with a folder of its own.
+    /// Starts a second balancer with the same addresses and a different directory, and returns its error.
     pub async fn refusal<T>(&self, front: &Front<T>, haproxy: &Path) -> String {
         let Front { bind, ingestion, players, tls, .. } = *front;
         let dir = self.folder.path().join("another");
         let another = Front { bind, ingestion, players, tls, dir, task: () };
         let refused = timeout(PATIENCE, Balancer::new(self.config(&another, haproxy)).unwrap().run()).await.unwrap();
-        refused.source().expect("it says why").to_string()
+        refused.source().expect("the error has a cause").to_string()
     }
 
     pub async fn start_again(&self, front: Front<()>, haproxy: &Path) -> Front<AbortHandle> {
@@ -293,7 +294,8 @@ impl Stage {
     }
 }
 
-/// The signal comes when the thread ends that started it, which is the test's.
+/// Creates a wrapper script that makes HAProxy exit with the test. The kernel sends the signal when the thread that
+/// started HAProxy ends, which is the test's thread.
 fn ending_with_the_test(dir: &Path, haproxy: &Path) -> PathBuf {
     use std::os::unix::fs::PermissionsExt as _;
     let script = dir.join("haproxy");
@@ -307,7 +309,7 @@ async fn listen_at(ip: IpAddr, port: u16) -> TcpListener {
     TcpListener::bind((ip, port)).await.unwrap()
 }
 
-/// Another one for each node of this process, which no other process has.
+/// Returns a loopback address that is unique to this call and this process.
 fn next_address() -> IpAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();
@@ -318,7 +320,7 @@ fn answer(more: &str, body: &str) -> String {
     format!("HTTP/1.1 200 OK\r\nConnection: close\r\n{more}Content-Length: {}\r\n\r\n{body}", body.len())
 }
 
-/// One answer for each line that a connection begins with; an empty one closes it.
+/// Responds to the first read of each connection with `answer`, and then closes the connection.
 fn serve(listener: TcpListener, answer: impl Fn(&str) -> String + Send + Sync + 'static) {
     let answer = Arc::new(answer);
     tokio::spawn(async move {
@@ -335,7 +337,7 @@ fn serve(listener: TcpListener, answer: impl Fn(&str) -> String + Send + Sync + 
     });
 }
 
-/// The same answer to each request: to one without a session, and then no more; to others for as long as they stay.
+/// Responds to every RTSP request with `answer`. The connection stays open only while the requests carry a session.
 fn converse(listener: TcpListener, tls: Option<TlsAcceptor>, answer: String) {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -361,12 +363,12 @@ fn converse(listener: TcpListener, tls: Option<TlsAcceptor>, answer: String) {
     });
 }
 
-/// HAProxy, and the balancer beside it while `T` is its task.
+/// A HAProxy under test. `T` is the task of its balancer, or `()` while no balancer runs.
 #[derive(Debug)]
 pub struct Front<T> {
     bind: SocketAddr,
     ingestion: SocketAddr,
-    /// HLS and WHEP.
+    /// The HLS and WHEP addresses.
     players: [SocketAddr; 2],
     tls: Option<SocketAddr>,
     dir: PathBuf,
@@ -374,7 +376,7 @@ pub struct Front<T> {
 }
 
 impl Front<AbortHandle> {
-    /// As if it was killed.
+    /// Stops the balancer as if it had been killed.
     pub fn end(self) -> Front<()> {
         self.task.abort();
         self.with(())
@@ -387,11 +389,11 @@ impl<T> Front<T> {
         Front { bind, ingestion, players, tls, dir, task }
     }
 
-    /// The backends in which newcomers are sent to this node.
+    /// Returns the backends that send new connections to this node.
     pub async fn open_in(&self, node: &str) -> Vec<String> {
         let table = self.tell("show servers state").await;
         let rows = table.lines().map(|line| line.split(' ').collect::<Vec<_>>());
-        // Its state is running (2), and nobody closed it (0).
+        // The server is running (2), and is in neither drain nor maintenance (0).
         let open =
             rows.filter(|row| row.get(3) == Some(&node) && row.get(5..7).is_some_and(|state| *state == ["2", "0"]));
         let mut backends: Vec<String> = open.map(|row| row[1].to_owned()).collect();
@@ -399,7 +401,7 @@ impl<T> Front<T> {
         backends
     }
 
-    /// Where a camera that comes now is sent.
+    /// Returns the node to which a new camera connection is routed.
     pub async fn takes_camera(&self) -> Option<String> {
         timeout(PATIENCE, read(self.ingestion, 0)).await.unwrap()
     }
@@ -412,18 +414,18 @@ impl<T> Front<T> {
         }
     }
 
-    /// Where each stream is led; `None`: nowhere.
+    /// Returns the node to which each stream is routed, or `None` if the connection fails.
     pub async fn map(&self) -> Vec<Option<String>> {
         let mut map = Vec::new();
         for stream in 0..STREAMS {
-            // One more connection may lead the next one elsewhere, also while HAProxy has yet to hear of its end.
-            self.wait_until("nobody is connected", async || self.is_idle().await).await;
+            // Wait until HAProxy counts no connection, because an open one can change where the next is routed.
+            self.wait_until("no client is connected", async || self.is_idle().await).await;
             map.push(timeout(PATIENCE, read(self.bind, stream)).await.unwrap());
         }
         map
     }
 
-    /// Which node answers a player of HLS that asks for this.
+    /// Returns the node that responds to an HLS request for `address`. `more` holds extra headers.
     pub async fn plays(&self, address: &str, more: &str) -> Option<String> {
         let mut stream = TcpStream::connect(self.players[0]).await.ok()?;
         let request = format!("GET {address} HTTP/1.1\r\nHost: live\r\nConnection: close\r\n{more}\r\n");
@@ -439,7 +441,8 @@ impl<T> Front<T> {
         readers.is_none_or(|readers| readers.split(',').nth(2) == Some("0"))
     }
 
-    /// A reader through TLS; `None`: it is refused, or shown another certificate than this one.
+    /// Connects an RTSP reader over TLS. Returns `None` if the connection fails or the certificate has a different
+    /// fingerprint.
     pub async fn reader(&self, fingerprint: &str) -> Option<Reader> {
         let tls = mtxfleet_ai_client::Tls::new(&Trust::Certificate(fingerprint.to_owned()), "live.example").unwrap();
         let stream = tls.wrap(TcpStream::connect(self.tls?).await.ok()?).await.ok()?;
@@ -447,13 +450,13 @@ impl<T> Front<T> {
         reader.node().await.map(|_| reader)
     }
 
-    /// The nodes that are somebody's home.
+    /// Returns the nodes to which at least one stream is routed.
     pub async fn homes(&self) -> Vec<String> {
         let homes: BTreeSet<String> = self.map().await.into_iter().flatten().collect();
         homes.into_iter().collect()
     }
 
-    /// The process that takes new connections.
+    /// Returns the PID of the HAProxy worker that accepts new connections.
     pub async fn worker(&self) -> String {
         let info = self.tell("show info").await;
         info.lines().find_map(|line| line.strip_prefix("Pid: ")).unwrap_or_default().to_owned()
@@ -464,12 +467,12 @@ impl<T> Front<T> {
         text.lines().any(|line| line.split(' ').nth(3) == Some(node) && line.split(' ').nth(6) == Some("8"))
     }
 
-    /// Empty when it does not run.
+    /// Sends a runtime API command. Returns an empty string if HAProxy is not running.
     pub async fn tell(&self, command: &str) -> String {
         ask(&self.dir.join("stats.sock"), command).await.unwrap_or_default()
     }
 
-    /// Which refuses connections while it starts itself anew.
+    /// Sends a command to the master socket. It retries, because the master refuses connections while it reloads.
     async fn master(&self, command: &str) -> String {
         let end = Instant::now() + PATIENCE;
         loop {
@@ -496,11 +499,11 @@ impl<T> Front<T> {
 trait Connection: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
 
-/// One connection.
+/// One RTSP connection through the balancer.
 pub struct Reader(Lines<BufReader<Box<dyn Connection>>>);
 
 impl Reader {
-    /// Which node answers; `None`: it is cut.
+    /// Returns the node that responds, or `None` if the connection was closed.
     pub async fn node(&mut self) -> Option<String> {
         self.ask(0, "Session: 1\r\n").await
     }

@@ -1,17 +1,19 @@
-//! The number of an H.264 picture in the order of showing (`pic_order_cnt_lsb`; H.264, section 7.3.3), as most cameras write it.
+//! Reads and rewrites the picture order count in H.264 slice headers (`pic_order_cnt_lsb`, H.264 section 7.3.3). Only
+//! `pic_order_cnt_type` 0 is supported, which most cameras use.
 //!
-//! MediaMTX reckons times of decoding by these, counting on from a keyframe's. It ends a recording in which a keyframe with 0 is followed
-//! by a picture from the middle of a group ("too many reordered frames", v1.20.1): so a keyframe's copy gets the number of the picture before.
+//! MediaMTX derives decoding timestamps from this count, relative to the last keyframe. It aborts a recording if a
+//! keyframe with count 0 is followed by a frame from the middle of a GOP ("too many reordered frames", v1.20.1). An
+//! injected keyframe therefore gets the count of the frame that it replaces.
 
 use h264_reader::nal::sps::{FrameMbsFlags, PicOrderCntType, SeqParameterSet};
 use h264_reader::rbsp::{BitReader, decode_nal};
 
 const IDR: u8 = 5;
 
-/// The number stands within so many bytes of a slice.
+/// The picture order count always lies within this many bytes of the start of a slice.
 const HEAD: usize = 24;
 
-/// How many bits a slice has for what.
+/// The widths in bits of the `frame_num` and `pic_order_cnt_lsb` fields in a slice header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Layout {
     frame_number: usize,
@@ -19,7 +21,8 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// `None` for other units than a sequence parameter set, and where pictures have no such number, or MediaMTX reads none.
+    /// Reads the layout from an SPS. Returns `None` for other NAL units, for streams without `pic_order_cnt_lsb`, and
+    /// for interlaced streams, where MediaMTX ignores the count.
     pub(super) fn of(unit: &[u8]) -> Option<Self> {
         unit.first().filter(|first| *first & 0x1f == 7)?;
         let set = SeqParameterSet::from_bits(BitReader::new(&*decode_nal(unit).ok()?)).ok()?;
@@ -30,14 +33,15 @@ impl Layout {
         matches!(set.frame_mbs_flags, FrameMbsFlags::Frames).then_some(layout)
     }
 
-    /// Of a slice of this `nal_unit_type`, without the byte that says that.
+    /// Reads the picture order count from a slice. `kind` is the `nal_unit_type`, and `slice` excludes the NAL header
+    /// byte.
     pub(super) fn read(self, kind: u8, slice: &[u8]) -> Option<u32> {
         let (head, _) = unescaped(slice);
         let at = self.place(kind, &head)?;
         (at..at + self.order).try_fold(0, |number, at| Some(number << 1 | u32::from(bit(&head, at)?)))
     }
 
-    /// The slice of a keyframe with this number.
+    /// Returns a copy of an IDR slice with its picture order count set to `number`.
     pub(super) fn write(self, slice: &[u8], number: u32) -> Option<Vec<u8>> {
         let (mut head, rest) = unescaped(slice);
         let at = self.place(IDR, &head)?;
@@ -56,9 +60,10 @@ impl Layout {
     }
 
     fn place(self, kind: u8, head: &[u8]) -> Option<usize> {
-        // Section 9.1: so many zeros, a one, and as many bits again.
+        // An Exp-Golomb code is n zeros, a one, and n more bits (H.264 section 9.1).
         let behind_golomb = |at: usize| Some(at + 2 * (0..32).find(|zeros| bit(head, at + zeros) != Some(false))? + 1);
-        // First macroblock, kind of slice, picture parameter set; the frame's number; and the keyframe's own.
+        // Skip `first_mb_in_slice`, `slice_type`, `pic_parameter_set_id` and `frame_num`. An IDR slice also has
+        // `idr_pic_id`.
         let at = behind_golomb(behind_golomb(behind_golomb(0)?)?)? + self.frame_number;
         match kind {
             1 => Some(at),
@@ -72,7 +77,9 @@ fn bit(bytes: &[u8], at: usize) -> Option<bool> {
     Some(bytes.get(at / 8)? & (0x80 >> (at % 8)) != 0)
 }
 
-/// Its first bytes without those that keep start codes out of it (section 7.4.1), and the others, which no change of these concerns.
+/// Splits a slice into its first bytes, with emulation prevention bytes removed (H.264 section 7.4.1), and the
+/// untouched remainder. The split point is chosen so that editing the first part cannot affect the escaping of the
+/// remainder.
 fn unescaped(slice: &[u8]) -> (Vec<u8>, &[u8]) {
     let end = slice.iter().skip(HEAD).position(|byte| *byte > 3).map_or(slice.len(), |at| HEAD + at + 1);
     let is_escape = |at: usize| slice[..=at].ends_with(&[0, 0, 3]);

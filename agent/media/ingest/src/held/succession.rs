@@ -1,4 +1,5 @@
-//! A camera goes to the process that has taken over: its connection, that to its node, and what is kept of it. Neither notices.
+//! Hands a held camera to the successor process: the camera's socket, the socket to its node, and the buffered packets.
+//! Neither the camera nor the node notices.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,20 +25,20 @@ struct Handover {
     announce: Vec<u8>,
     setups: Vec<(Vec<u8>, u8)>,
     record: Vec<u8>,
-    /// As the camera knows it, what it sent of its next packet, and what it is owed.
+    /// The session ID that the camera uses. The next two fields hold partially received input and unsent output.
     session: Option<String>,
     read: Vec<u8>,
     answers: Vec<u8>,
     node: NodeId,
     node_session: Option<String>,
     node_read: Vec<u8>,
-    /// How old each piece of the ring is, and how long. Their bytes follow.
+    /// The age and length of each chunk in the ring. The chunks' bytes follow in a separate message.
     kept: Vec<(Duration, usize)>,
 }
 
 impl Held {
     pub(super) fn call_successor(&mut self, tries: u32) {
-        // What goes through TLS, at either end, stays here.
+        // TLS connections cannot be handed over, whether to the camera or to the node.
         if file(&self.camera).is_some() && self.legs.iter().all(|leg| file(&leg.connection.socket).is_some()) {
             let successor = self.publishing.settings.successor.clone();
             self.tasks.spawn(async move { Event::Called(successor.call(&Errand::Camera, tries).await, tries) });
@@ -47,10 +48,10 @@ impl Held {
     pub(super) async fn give(&mut self, mut call: Call) -> io::Result<()> {
         let leg = match &self.legs[..] {
             [leg] if self.plan.is_settled() && leg.is_idle(&self.ring) && self.gone.is_none() => leg,
-            _ => return Err(io::Error::other("it is between two nodes, or its node is behind")),
+            _ => return Err(io::Error::other("the camera is moving between nodes, or its node is lagging")),
         };
         let files = file(&self.camera).zip(file(&leg.connection.socket));
-        let files: [_; 2] = files.ok_or_else(|| io::Error::other("its node speaks TLS"))?.into();
+        let files: [_; 2] = files.ok_or_else(|| io::Error::other("the connection to the node uses TLS"))?.into();
         let (now, handshake) = (self.now, &self.handshake);
         let handover = Handover {
             client: handshake.client,
@@ -88,7 +89,7 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: Call) -> i
         record: request(&handover.record)?,
     };
     if publishing.holds(path(&handshake.announce)) {
-        return Err(io::Error::other("a later one publishes for it"));
+        return Err(io::Error::other("a newer camera is already publishing to this path"));
     }
     let (camera, mut connection) =
         (Socket::Left(adopt(camera)?), publishing.connection(handover.node, Socket::Left(adopt(node)?)));

@@ -1,4 +1,4 @@
-//! A camera among nodes that drain, freeze, die and come back, by a seed.
+//! Tests for the plan, including a seeded simulation of a camera among nodes that drain, freeze, crash and recover.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use crate::publishing::tests::example_node;
 
 const STEP: Duration = Duration::from_millis(100);
 
-/// Something that can be chosen gets the camera within this time.
+/// If a healthy node is open, the camera must reach a healthy node within this time.
 const SETTLES_WITHIN: Duration = Duration::from_secs(12);
 
-/// SplitMix64.
+/// A SplitMix64 random number generator.
 struct Dice(u64);
 
 impl Dice {
@@ -29,13 +29,13 @@ enum Server {
     Dead,
 }
 
-/// Nodes, what their servers really are, and the connections that the plan has.
+/// The simulated nodes, the true state of their servers, and the connections that the plan has opened.
 struct World {
     dice: Dice,
     now: Mono,
     plan: Plan,
     nodes: Vec<(Node, Server)>,
-    /// With when an attempt is over, or since when a node reads nothing.
+    /// Legs being opened, each with its node's index and the time at which the attempt completes.
     opening: Vec<(LegId, usize, Mono)>,
     legs: Vec<(LegId, usize)>,
     frozen_since: Vec<Mono>,
@@ -107,7 +107,7 @@ impl World {
                     self.opening.push((id, at, now + takes));
                 }
                 Order::Close(id) => self.legs.retain(|(leg, _)| *leg != id),
-                Order::End(why) => panic!("nobody asked for its end: {why}"),
+                Order::End(why) => panic!("the camera was disconnected unexpectedly: {why}"),
             }
         }
     }
@@ -133,7 +133,7 @@ fn a_camera_is_with_a_node_that_works_whatever_happens_to_the_others() {
             while world.now.since(since) < quiet {
                 world.step();
                 let log = || world.log.join("\n");
-                assert!(world.legs.len() <= 3, "seed {seed}: each node has it once\n{}", log());
+                assert!(world.legs.len() <= 3, "seed {seed}: more than one leg per node\n{}", log());
                 let can_be_served = world.nodes.iter().any(|(node, server)| node.is_open && *server == Server::Well);
                 if can_be_served && world.now.since(since) >= SETTLES_WITHIN {
                     assert!(world.is_served(), "seed {seed}, {:?}\n{}", world.now.0, log());
@@ -144,7 +144,7 @@ fn a_camera_is_with_a_node_that_works_whatever_happens_to_the_others() {
 }
 
 impl Plan {
-    /// Where the camera is published.
+    /// Returns the nodes to which the camera is being published.
     fn nodes(&self) -> impl Iterator<Item = &NodeId> {
         self.legs.iter().filter(|leg| leg.records).map(|leg| &leg.node)
     }
@@ -167,7 +167,7 @@ fn a_node_that_drains_keeps_the_camera_until_it_closes_it() {
     assert_eq!(step(&mut plan, 100, &nodes), []);
     nodes[0].is_open = false;
     assert_eq!(step(&mut plan, 200, &nodes), [Order::Open(1, nodes[1].clone())]);
-    assert_eq!(step(&mut plan, 300, &nodes), [], "one at a time");
+    assert_eq!(step(&mut plan, 300, &nodes), [], "only one leg is opened at a time");
     plan.opened(1, at(400));
     assert_eq!((plan.owner(), plan.nodes().count()), (Some(1), 2));
     assert_eq!(step(&mut plan, 100_000, &nodes), []);
@@ -190,7 +190,7 @@ fn a_camera_ends_where_another_one_publishes_and_where_all_refuse_it() {
     let nodes = three();
     let mut plan = Plan::new(node(0).id, at(0));
     plan.closed(0, PathState::Taken, at(100));
-    assert_eq!(plan.step(at(200), &nodes, three, |_| false), [], "its node may be about to drain");
+    assert_eq!(plan.step(at(200), &nodes, three, |_| false), [], "the node may be about to drain");
     assert_eq!(plan.step(at(1100), &nodes, three, |_| false), [Order::End(EndReason::Disconnected)]);
     let mut plan = Plan::new(node(0).id, at(0));
     plan.closed(0, PathState::Free, at(100));

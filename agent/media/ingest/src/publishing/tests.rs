@@ -1,4 +1,5 @@
-//! Whole connections, with a node that answers all requests alike, sends packets back, and leaves after TEARDOWN.
+//! Tests of whole camera connections against a mock node. The mock gives the same response to every request, echoes
+//! packets, and disconnects after TEARDOWN.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use super::*;
 use crate::handshake::next;
 
 const ACCEPTS: &str = "200 OK\r\nSession: 1\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
-/// The same, and it does not say what it has read.
+/// Like `ACCEPTS`, but the mock node never answers probes.
 const FREEZES: &str = "200 OK\r\nSession: 2\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
 const REFUSES: &str = "401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"node\"";
 
@@ -59,7 +60,7 @@ async fn node(answer: &'static str) -> Node {
     example_node(1, rtsp)
 }
 
-/// A camera's end of a connection that is served.
+/// Serves a connection backed by one mock node, and returns the camera's end of it.
 async fn connect(answer: &'static str) -> (Arc<Publishing>, DuplexStream, JoinHandle<()>) {
     connect_among(watch::channel(Arc::new(vec![node(answer).await])).1)
 }
@@ -100,7 +101,7 @@ async fn a_camera_is_refused_as_by_its_node_and_may_try_again_until_that_leaves(
     for method in ["ANNOUNCE", "ANNOUNCE", "TEARDOWN"] {
         assert_eq!(ask(&mut camera, method).await, format!("RTSP/1.0 {REFUSES}\r\n\r\n"));
     }
-    let left = timeout(Duration::from_secs(10), camera.read_u8()).await.expect("in time");
+    let left = timeout(Duration::from_secs(10), camera.read_u8()).await.expect("test timed out");
     assert_eq!(left.unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof);
     assert_eq!(publishing.status(), Status::default());
 }
@@ -111,12 +112,12 @@ async fn a_camera_that_went_without_a_word_is_let_go() {
     for method in ["ANNOUNCE", "SETUP", "RECORD"] {
         ask(&mut camera, method).await;
     }
-    // The answer comes before the camera is held.
+    // The RECORD response arrives before the camera is registered as held.
     while publishing.status().cameras.is_empty() {
         tokio::task::yield_now().await;
     }
     tokio::time::pause();
-    timeout(Duration::from_secs(60), served).await.expect("in time").unwrap();
+    timeout(Duration::from_secs(60), served).await.expect("test timed out").unwrap();
     assert!(publishing.status().cameras.is_empty());
 }
 
@@ -129,7 +130,7 @@ async fn a_packet_behind_stray_bytes_reaches_the_node() {
     for stray in [&b"\r\n"[..], b"\0\0\0", b"X\xff"] {
         camera.write_all(&[stray, b"$\0\0\x01a"].concat()).await.unwrap();
         let mut back = [0; 5];
-        timeout(Duration::from_secs(10), camera.read_exact(&mut back)).await.expect("in time").unwrap();
+        timeout(Duration::from_secs(10), camera.read_exact(&mut back)).await.expect("test timed out").unwrap();
         assert_eq!(&back, b"$\0\0\x01a", "{stray:?}");
     }
 }
@@ -150,7 +151,7 @@ async fn the_first_half_of_rtsp_in_http_does_not_drive_the_second_to_another_nod
     let before = publishing.ranked("");
     camera.write_all(b"GET /cam1 HTTP/1.0\r\n\r\n").await.unwrap();
     let passed = async { listener.accept().await?.0.read_u8().await };
-    assert_eq!(timeout(Duration::from_secs(10), passed).await.expect("in time").unwrap(), b'G');
+    assert_eq!(timeout(Duration::from_secs(10), passed).await.expect("test timed out").unwrap(), b'G');
     assert_eq!(publishing.ranked(""), before);
 }
 
@@ -182,10 +183,10 @@ async fn a_camera_goes_on_at_the_next_node_when_its_own_drains_and_ends_with_its
         let mut back = [0; 5];
         camera.read_exact(&mut back).await.unwrap();
         assert_eq!((&back, publishing.load.of(&next.id)), (b"$\0\0\x01a", 1));
-        assert!(ask(&mut camera, "TEARDOWN").await.starts_with("RTSP/1.0 200 "), "the older node is not heard");
+        assert!(ask(&mut camera, "TEARDOWN").await.starts_with("RTSP/1.0 200 "), "data from the old node must not be forwarded");
         served.await.unwrap();
     };
-    timeout(Duration::from_secs(10), all).await.expect("in time");
+    timeout(Duration::from_secs(10), all).await.expect("test timed out");
     assert_eq!(publishing.status(), Status { moved: 1, ..Status::default() });
 }
 
@@ -198,15 +199,15 @@ async fn the_next_node_gets_what_a_frozen_one_has_not_read_however_soon_that_is_
         for method in ["ANNOUNCE", "SETUP", "RECORD"] {
             ask(&mut camera, method).await;
         }
-        // For as long as gossip takes to suspect it.
+        // Keep sending for about as long as gossip takes to suspect the node.
         for _ in 0..20 {
             camera.write_all(b"$\0\0\x01a").await.unwrap();
             tokio::time::sleep(Duration::from_millis(40)).await;
         }
         nodes.send_replace(Arc::new(vec![Node { is_open: false, ..first }, next]));
-        // Either node sends each of them back.
+        // Both nodes echo every packet.
         camera.read_exact(&mut [0; 2 * 20 * 5]).await.unwrap();
     };
-    timeout(Duration::from_secs(10), all).await.expect("in time");
+    timeout(Duration::from_secs(10), all).await.expect("test timed out");
     assert_eq!(publishing.status().rescued, 1);
 }

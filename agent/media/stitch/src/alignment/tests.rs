@@ -1,6 +1,6 @@
 use super::*;
 
-/// Marks 3,600 ticks and 40 ms apart, with these contents; `first` is the number of the first.
+/// Builds units with the given content hashes, 3,600 ticks and 40 ms apart. `first` is the index of the first unit.
 fn marks(first: i64, contents: &[u64]) -> Vec<Mark> {
     (first..)
         .zip(contents)
@@ -16,7 +16,7 @@ fn marks(first: i64, contents: &[u64]) -> Vec<Mark> {
         .collect()
 }
 
-/// The same in another space, received as it was.
+/// Shifts units to a different numbering without changing their arrival times.
 fn elsewhere(mut marks: Vec<Mark>) -> Vec<Mark> {
     for mark in &mut marks {
         mark.time -= 1_000_000;
@@ -69,7 +69,7 @@ fn a_still_scene_proves_nothing_until_something_moves() {
     assert_eq!(find(&output, &elsewhere(marks(103, &[7, 7, 7]))), Search::Open);
     let output = marks(100, &[1, 7, 7, 7, 7, 7, 2, 3, 4]);
     assert_eq!(find(&output, &elsewhere(marks(103, &[7, 7, 7, 2, 3, 4]))), Search::Proven(THERE));
-    // Relays keep timestamps: there, the offset that fits is the one.
+    // Relays preserve timestamps, so offset 0 is accepted even for a still scene.
     let split = |mut marks: Vec<Mark>| {
         marks.iter_mut().for_each(|mark| mark.last_seq += mark.first_seq);
         marks
@@ -83,7 +83,7 @@ fn a_still_scene_proves_nothing_until_something_moves() {
 fn repeats_before_a_hole_do_not_outweigh_what_moves_after_it() {
     let mut output = marks(100, &[1, 7, 7, 7, 7, 2, 3, 4]);
     let mut leg = elsewhere(marks(102, &[7, 7, 7, 2, 3, 4]));
-    // The hole lies before 2, on both: no shift among the sevens is contradicted.
+    // Both lists have a gap before content 2, so no shift among the repeated sevens is refuted.
     output[5].joined = false;
     leg[3].joined = false;
     assert_eq!(find(&output, &leg), Search::Proven(THERE));
@@ -91,7 +91,7 @@ fn repeats_before_a_hole_do_not_outweigh_what_moves_after_it() {
 
 #[test]
 fn a_cycle_of_pictures_does_not_place_a_leg_that_is_ahead() {
-    // The leg is at 8; the cycle makes it look as if it were at 4.
+    // The leg starts at unit 8, but the cycle also matches at unit 4.
     let output = marks(100, &[1, 2, 3, 4, 1, 2, 3, 4]);
     assert_eq!(find(&output, &elsewhere(marks(108, &[1, 2, 3, 4]))), Search::Open);
 }

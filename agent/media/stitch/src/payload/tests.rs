@@ -45,11 +45,11 @@ fn the_hash_is_of_the_pictures_however_packetised() {
     let other = packets(&[&[0x67, 1], &[0x65, 0xaa, 0xbb, 0xcd]]);
     assert_eq!(content_hash(Codec::H264, &whole), content_hash(Codec::H264, &fragmented));
     assert_ne!(content_hash(Codec::H264, &whole), content_hash(Codec::H264, &other));
-    // Where one slice ends and the next begins is content too.
+    // Slice boundaries affect the hash.
     let two = packets(&[&[0x41, 1, 2], &[0x41, 3]]);
     let moved = packets(&[&[0x41, 1], &[0x41, 2, 0x41, 3]]);
     assert_ne!(content_hash(Codec::H264, &two), content_hash(Codec::H264, &moved));
-    // Without pictures, everything counts.
+    // A unit without slices is hashed in full.
     assert_ne!(content_hash(Codec::H264, &packets(&[&[0x06, 1]])), content_hash(Codec::H264, &packets(&[&[0x06, 2]])));
 }
 
@@ -108,16 +108,17 @@ fn truncated_payloads_give_what_is_whole_and_no_panic() {
 fn a_camera_without_keyframes_says_where_decoding_can_begin() {
     let slice = [0x41, 0x9a, 1, 2];
     let h264 = |payloads: &[&[u8]]| is_recovery_point(Codec::H264, &packets(payloads));
-    // As x264 with `intra-refresh` has it: recovery_frame_cnt is 9.
+    // x264 with `intra-refresh` writes this message, with recovery_frame_cnt 9.
     assert!(h264(&[&[0x06, 0x06, 0x01, 0xc4, 0x80], &slice]));
-    // In an aggregate, behind its parameter sets; and behind a longer message with an escaped 3 in it.
+    // The message is also found after parameter sets in a STAP-A, and after a long message with an emulation prevention
+    // byte.
     assert!(h264(&[&[24, 0, 2, 0x67, 1, 0, 5, 0x06, 0x06, 0x01, 0xc4, 0x80], &slice]));
     let long: Vec<u8> = [&[0x06, 0x05, 0xff, 0x04, 0, 0, 3, 1][..], &[7; 256], &[0x06, 0x01, 0xc4, 0x80]].concat();
     assert!(h264(&[&long, &slice]));
     for other in [&[0x06, 0x05, 0x03, 6, 6, 6, 0x80][..], &[0x06, 0x06], &[0x06], &[0x67, 0x06, 0x01], &long[..200]] {
         assert!(!h264(&[other, &slice]), "{other:?}");
     }
-    assert!(!h264(&[&slice, &[0x06, 0x06, 0x01, 0xc4, 0x80]]), "it speaks of the next one");
+    assert!(!h264(&[&slice, &[0x06, 0x06, 0x01, 0xc4, 0x80]]), "an SEI after the slice belongs to the next frame");
     let sei = [39 << 1, 1, 0x06, 0x02, 0xd0, 0x80, 0x80];
     assert!(is_recovery_point(Codec::H265, &packets(&[&sei, &[1 << 1, 1, 0x88]])));
 }

@@ -3,16 +3,16 @@ use bytes::Bytes;
 use super::*;
 use crate::Stitch;
 
-/// Pictures of five seconds.
+/// The number of frames in one five-second burst.
 const BURST: u64 = 125;
 
-/// When a camera that sends so many at once sends this one.
+/// Returns the time at which a bursty camera sends frame `number`.
 fn sent(number: u64) -> Duration {
     Duration::from_millis((number / BURST + 1) * 5_000 + number % BURST)
 }
 
-/// What comes of that camera's pictures: one leg has those before `until`, when its node crashes, and the next one those from
-/// `from` on.
+/// Returns the stitch's output for a bursty camera. The first leg delivers the frames before `until` and then crashes.
+/// The second leg delivers `from..end`.
 fn crash(until: u64, from: u64, end: u64) -> Vec<Output> {
     let video = TrackConfig { codec: crate::Codec::H264, clock_rate: 90_000 };
     let mut stitch = Stitch::new(vec![video], StitchConfig::default());
@@ -33,7 +33,7 @@ fn crash(until: u64, from: u64, end: u64) -> Vec<Output> {
 
 #[test]
 fn a_crash_costs_a_camera_that_sends_in_bursts_what_was_missed_and_shifts_no_time() {
-    // Between two bursts, within one, and with a part of the next one missed.
+    // The crash happens between two bursts, within a burst, and with part of the next burst missed.
     for (until, from) in [(2 * BURST, 2 * BURST), (290, 3 * BURST), (2 * BURST, 400)] {
         let (mut times, mut gaps, end) = (Vec::new(), Vec::new(), from + 2 * BURST);
         for output in crash(until, from, end) {

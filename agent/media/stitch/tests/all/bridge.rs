@@ -1,4 +1,5 @@
-//! A camera changes its owner: a leg in the new owner's numbers bridges, and a third one, in the same numbers, follows.
+//! Tests a camera that moves to a new owner. A bridging leg with the new owner's numbering takes over first, and a
+//! third leg with the same numbering follows it.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use mtxfleet_stitch::{Codec, LegKey, Output, RtpPacket, Stitch, StitchConfig, Tr
 const INTERVAL: Duration = Duration::from_millis(20);
 const TICKS: u32 = 160;
 
-/// What a leg adds to the camera's numbers.
+/// The offsets that a leg adds to the camera's sequence numbers and timestamps.
 #[derive(Clone, Copy)]
 struct Numbers {
     sequence: u16,
@@ -22,9 +23,9 @@ const FOREIGN: Numbers = Numbers { sequence: 30_000, timestamp: 7 };
 
 struct Call {
     stitch: Stitch,
-    /// Legs with their numbers.
+    /// The open legs and their offsets.
     legs: Vec<(LegKey, Numbers)>,
-    /// The first unit that is silence, as all after it.
+    /// The index of the unit from which the audio is silent.
     silent_from: u16,
     times: Vec<i64>,
     gaps: usize,
@@ -48,7 +49,7 @@ impl Call {
         self.stitch.close_leg(INTERVAL * u32::from(unit), key);
     }
 
-    /// These units come on every leg.
+    /// Delivers these units on every open leg.
     fn units(&mut self, units: std::ops::Range<u16>) {
         for unit in units {
             let now = INTERVAL * u32::from(unit);
@@ -74,7 +75,7 @@ impl Call {
         }
     }
 
-    /// To the new owner while somebody speaks, and on from there in silence.
+    /// Moves to the new owner during speech, then to a leg with the numbering `next` during silence.
     fn bridged_into_silence(next: Numbers) -> Self {
         let mut call = Self::new(160);
         call.open(0, OLD);

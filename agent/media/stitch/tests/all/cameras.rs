@@ -1,4 +1,4 @@
-//! Cameras that change in mid-stream, that send what they should not, and tracks of which the stitch knows no format.
+//! Tests cameras that change in mid-stream or violate the RFCs, and tracks in formats that the stitch does not parse.
 
 use std::time::Duration;
 
@@ -31,8 +31,9 @@ fn leg(opened: u64, delay: u64) -> Leg {
     Leg { opened: ms(opened), delay: ms(delay), spaces: Spaces::Same, dies: None }
 }
 
-/// Everything that comes out of two legs on one video track, the second opened at `opened` and `behind` the first, which
-/// is closed when it may be. `sends` makes of each of the camera's packets what a leg brings.
+/// Runs a handover between two legs on one video track and returns all output. The second leg opens at `times.0` and
+/// lags by `times.1`. The first leg closes once it is covered. `sends` maps each camera packet to the packets that a
+/// leg delivers.
 fn two_legs(
     source: &Source,
     times: (Duration, Duration),
@@ -41,7 +42,7 @@ fn two_legs(
     two_relays(source, Spaces::Same, times, sends)
 }
 
-/// The same where the second leg's relay does this to packets.
+/// Like `two_legs`, but the second leg's relay transforms packets according to `spaces`.
 fn two_relays(
     source: &Source,
     spaces: Spaces,
@@ -97,8 +98,8 @@ fn two_relays(
     (outputs, stitch)
 }
 
-/// The camera's units by their content: each once and in order, and where some are missing a discontinuity says so. How
-/// many are missing.
+/// Checks that the camera's units appear once and in order, and that every gap is reported. Returns the number of
+/// missing units.
 fn missing_and_told(source: &Source, outputs: &[Output]) -> usize {
     let codec = source.tracks[0].kind.codec();
     let sent: Vec<Bytes> = source.tracks[0].units.iter().map(|unit| expected_content(codec, unit)).collect();
@@ -109,10 +110,10 @@ fn missing_and_told(source: &Source, outputs: &[Output]) -> usize {
             Output::Covered { .. } => {}
             Output::Unit(unit) => {
                 let got = unit.annex_b(codec);
-                let index = sent.iter().position(|sent| *sent == got).expect("a unit of the camera, whole");
+                let index = sent.iter().position(|sent| *sent == got).expect("the unit matches a complete camera unit");
                 let expected = before.map_or(index, |before| before + 1);
                 assert!(index >= expected, "unit {index} after {before:?}");
-                assert!(index == expected || told, "units {expected} to {index} are missing, and nothing says so");
+                assert!(index == expected || told, "units {expected} to {index} are missing without a discontinuity");
                 missing += index - expected;
                 (before, told) = (Some(index), false);
             }
@@ -121,7 +122,7 @@ fn missing_and_told(source: &Source, outputs: &[Output]) -> usize {
     missing
 }
 
-/// Picture `at` and all after it are later by so much, backwards in most.
+/// Shifts the timestamps of frame `at` and all later frames by `by` ticks, which may be negative.
 fn clock_jumps(at: usize, by: i64) -> impl FnMut(usize, &RtpPacket) -> Vec<RtpPacket> {
     move |index, packet| {
         let jump = if index < at { 0 } else { by };
@@ -133,11 +134,11 @@ proptest! {
     #![proptest_config(cases(150))]
 
     #[test]
-    fn a_clock_that_jumps_loses_nothing_and_repeats_nothing_whenever_it_does(
+    fn clock_jump_neither_loses_nor_repeats_frames(
         seed: u64,
-        // Of 300 pictures; the handover is at the 100th.
+        // The stream has 300 frames, and the handover is at frame 100.
         at in prop_oneof![90..125_usize, 1..290_usize],
-        // By whole pictures, so that timestamps come twice, or anywhere.
+        // Jump by whole frames, so that timestamps repeat, or by any amount.
         by in prop_oneof![(-20..20_i64).prop_map(|pictures| pictures * 3_600), any::<i32>().prop_map(i64::from)],
         behind in 0..450_u64,
         spaces in prop_oneof![
@@ -152,7 +153,7 @@ proptest! {
     }
 
     #[test]
-    fn pictures_and_documents_that_say_nothing_of_their_beginnings_are_handed_over_whole(
+    fn opaque_units_are_handed_over_complete(
         seed: u64,
         delays in prop::collection::vec((0..450_u64, any::<bool>()), 2..5),
         close_after in 0..300_u64,
@@ -170,7 +171,7 @@ proptest! {
     }
 }
 
-/// Two pictures of one timestamp stand side by side, one on either side of what the old leg brings.
+/// Two adjacent frames share a timestamp, and the old leg delivers only the first of them.
 #[test]
 fn a_clock_that_goes_back_by_a_picture_beside_a_handover_loses_nothing() {
     for (at, back) in (98..108).flat_map(|at| [(at, -3_600), (at, -7_200)]) {
@@ -179,7 +180,7 @@ fn a_clock_that_goes_back_by_a_picture_beside_a_handover_loses_nothing() {
             let (outputs, _) = two_relays(&source, spaces, (ms(4_000), ms(41)), clock_jumps(at, back));
             assert_eq!(missing_and_told(&source, &outputs), 0, "at {at}, {back}, {spaces:?}");
             let units = outputs.iter().filter(|output| matches!(output, Output::Unit(_))).count();
-            assert_eq!(units, source.tracks[0].units.len(), "markers still end pictures");
+            assert_eq!(units, source.tracks[0].units.len(), "marker bits still end frames");
         }
     }
 }
@@ -192,7 +193,7 @@ fn numbers_that_go_on_by_chance_after_a_crash_hide_no_loss() {
         let next = Leg { spaces: Spaces::Other { sequence: behind.wrapping_neg(), timestamp: 0 }, ..leg(3_140, 0) };
         let run = run(&source, &[dying, next], &[], StitchConfig::default(), ms(0));
         let is_told = run.outputs.iter().any(|(_, output)| matches!(output, Output::Discontinuity(_)));
-        assert!(is_told, "its numbers are {behind} behind");
+        assert!(is_told, "no loss reported with sequence numbers {behind} behind");
     }
 }
 
@@ -201,7 +202,7 @@ fn a_picture_joined_in_its_middle_after_a_crash_does_not_come_out_torn() {
     for seed in 0..20 {
         let source = camera(&[Kind::Opaque], seed);
         let dying = Leg { dies: Some(ms(3_000)), ..leg(0, 0) };
-        // Some milliseconds into a picture of up to five packets.
+        // The new leg opens a few milliseconds into a frame of up to five packets.
         let run = run(&source, &[dying, leg(3_083 + seed % 4, 0)], &[], StitchConfig::default(), ms(0));
         let outputs: Vec<Output> = run.outputs.into_iter().map(|(_, output)| output).collect();
         let missing = missing_and_told(&source, &outputs);
@@ -209,7 +210,7 @@ fn a_picture_joined_in_its_middle_after_a_crash_does_not_come_out_torn() {
     }
 }
 
-/// The legs carry no metadata while they change: the first document of the new one must be known to be whole.
+/// No metadata arrives during the handover, so the stitch must infer that the new leg's first document is complete.
 #[test]
 fn a_document_of_several_packets_that_comes_long_after_a_handover_is_whole() {
     let mut source = camera(&[Kind::H264, Kind::Opaque], 5);
@@ -222,12 +223,12 @@ fn a_document_of_several_packets_that_comes_long_after_a_handover_is_whole() {
             sequence += 1;
         }
     }
-    assert!(source.tracks[1].units[2].packets.len() > 1, "it says nothing otherwise");
+    assert!(source.tracks[1].units[2].packets.len() > 1, "the test needs a document of several packets");
     let foreign = Spaces::Other { sequence: 77, timestamp: 1 << 20 };
     for spaces in [Spaces::Same, foreign] {
         let legs = [leg(0, 0), Leg { spaces, ..leg(3_500, 100) }];
         let run = run(&source, &legs, &[], StitchConfig::default(), ms(0));
-        // The very first one came at once, when nobody could know that nothing lies before it.
+        // The first document is dropped. It arrives as the leg opens, so the stitch cannot know that it is complete.
         assert_eq!(run.units(1).count(), documents - 1, "{spaces:?}");
         let sent = source.tracks[1].units.iter().skip(1);
         assert!(run.units(1).zip(sent).all(|((_, got), sent)| got.annex_b(Codec::Other) == sent.nals[0]));
@@ -259,7 +260,7 @@ fn pictures_without_any_marker_are_told_apart_by_their_timestamps() {
         let unmarked = |_, packet: &RtpPacket| vec![RtpPacket { marker: false, ..packet.clone() }];
         let (outputs, stitch) = two_legs(&source, (ms(4_000), ms(130)), unmarked);
         assert_eq!(missing_and_told(&source, &outputs), 0, "{kind:?}");
-        // The last one waits for the next timestamp, for ever.
+        // The last frame is never emitted, because no later timestamp ends it.
         assert_eq!(stitch.counters().frames as usize, source.tracks[0].units.len() - 1, "{kind:?}");
         assert_eq!(stitch.counters().unproven_handovers, 0, "{kind:?}");
     }
@@ -275,7 +276,7 @@ fn packets_that_come_twice_come_out_once() {
     assert!(!outputs.iter().any(|output| matches!(output, Output::Discontinuity(_))));
 }
 
-/// New parameter sets and a new slice size come with a keyframe; the first NAL units of pictures are others from there.
+/// A keyframe brings new parameter sets and a new slice size. From then on, frames start with different NAL units.
 #[test]
 fn a_camera_that_changes_its_resolution_is_handed_over_before_during_and_after() {
     let (before, after) = (camera(&[Kind::H264], 13), camera(&[Kind::H264Slices], 14));
@@ -299,7 +300,7 @@ fn a_camera_that_changes_its_resolution_is_handed_over_before_during_and_after()
     }
 }
 
-/// Numbers and timestamps start anew on a connection while another leg runs, which sees the same a little later.
+/// Sequence numbers and timestamps restart on one leg, and a second leg sees the same restart slightly later.
 #[test]
 fn a_camera_that_starts_to_count_anew_in_mid_handover_loses_nothing_untold() {
     for (restart, behind) in (80..130).step_by(3).flat_map(|at| [(at, 20), (at, 300)]) {
@@ -313,7 +314,7 @@ fn a_camera_that_starts_to_count_anew_in_mid_handover_loses_nothing_untold() {
             };
             let (outputs, _) = two_legs(&source, (ms(4_000), ms(behind)), anew);
             let missing = missing_and_told(&source, &outputs);
-            // With proof of nothing the change is made at a keyframe, of which there is one a second.
+            // Without proof, the switch waits for a keyframe. The camera sends one per second.
             assert!(missing <= 25 * 5, "{missing} at {restart}, {behind} ms behind");
             let unproven = |output: &&Output| matches!(output, Output::Discontinuity(found) if found.kind == DiscontinuityKind::UnprovenSwitch);
             assert!(outputs.iter().filter(unproven).count() <= 1);
@@ -321,7 +322,7 @@ fn a_camera_that_starts_to_count_anew_in_mid_handover_loses_nothing_untold() {
     }
 }
 
-/// Some refresh their pictures bit by bit. Who waits for a keyframe would wait for ever.
+/// Cameras that use intra refresh send no keyframes, so a reader that waited for one would never start.
 #[test]
 fn a_camera_that_sends_no_keyframes_is_one_to_begin_with_where_it_says_so() {
     let mut stitch = Stitch::new(camera(&[Kind::H264], 0).track_configs(), StitchConfig::default());

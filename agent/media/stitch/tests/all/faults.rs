@@ -1,4 +1,4 @@
-//! Legs that die, that are of another source, that stall or say nothing, and bytes that mean nothing.
+//! Tests legs that die, stall, stay idle or carry a different source, and arbitrary input bytes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,13 +37,14 @@ fn leg(opened: u64, delay: u64) -> Leg {
 
 const VIDEO_AND_AUDIO: &[Kind] = &[Kind::H264Slices, Kind::Audio];
 
-/// Units of the camera, on a track, that are in the run.
+/// Returns the source indices of the units that the run emitted on `track`.
 fn indices(source: &Source, run: &Run, track: usize) -> Vec<usize> {
     let at = |time: i64| source.tracks[track].units.iter().position(|unit| unit.time as u32 == time as u32);
     run.units(track).filter_map(|(_, unit)| at(unit.rtp_time)).collect()
 }
 
-/// What a client without a stitch does: one leg until the next is there, then the next.
+/// Simulates a client without a stitch, which drops each leg when the next one opens. Returns the numbers of lost and
+/// repeated frames.
 fn naive(source: &Source, legs: &[Leg]) -> (usize, usize) {
     let (mut seen, mut twice) = (BTreeSet::new(), 0);
     let mut first = None;
@@ -77,7 +78,7 @@ proptest! {
     #![proptest_config(cases(60))]
 
     #[test]
-    fn after_the_death_of_the_only_leg_the_gap_is_known_to_the_packet(
+    fn loss_after_the_only_leg_dies_is_counted_exactly(
         seed: u64,
         delays in (0..450_u64, 0..450_u64),
         dies in 2_000..5_000_u64,
@@ -94,7 +95,7 @@ proptest! {
     }
 
     #[test]
-    fn two_legs_at_all_times_hide_the_losses_and_the_death_of_either(
+    fn redundant_legs_mask_losses_and_a_dead_leg(
         seed: u64,
         delays in prop::collection::vec(0..450_u64, 3),
         lost_units in prop::collection::vec((0..3_usize, 5..250_usize, 1..8_usize), 0..20),
@@ -114,7 +115,7 @@ proptest! {
     }
 
     #[test]
-    fn anything_at_all_may_come_in(
+    fn arbitrary_input_does_not_panic(
         actions in prop::collection::vec(any_action(), 1..400),
         codec in prop_oneof![Just(Codec::H264), Just(Codec::H265), Just(Codec::Other)],
     ) {
@@ -160,7 +161,7 @@ enum Action {
 }
 
 fn any_action() -> impl Strategy<Value = Action> {
-    // Bytes that look like NAL units, now and then, and numbers that follow each other, now and then.
+    // Bias the input towards valid NAL unit headers and consecutive sequence numbers.
     let first = prop_oneof![any::<u8>(), Just(0x65), Just(0x7c), Just(24), Just(98), Just(96), Just(28), Just(2)];
     let payload = (first, prop::collection::vec(any::<u8>(), 0..40)).prop_map(|(first, mut rest)| {
         rest.truncate(rest.len() / 3 * 3);
@@ -186,7 +187,7 @@ fn any_action() -> impl Strategy<Value = Action> {
 
 #[test]
 fn a_leg_that_cannot_be_placed_is_switched_to_at_a_keyframe_and_said_to_be_unproven() {
-    // The same camera encoded twice: nothing is equal, numbers least of all.
+    // Simulates two encodings of one camera, which share neither content nor numbering.
     let (ours, theirs) = (camera(VIDEO_AND_AUDIO, 1), camera(VIDEO_AND_AUDIO, 2));
     let mut stitch = Stitch::new(ours.track_configs(), StitchConfig::default());
     let old = stitch.open_leg(ms(0));
@@ -240,15 +241,15 @@ fn a_leg_that_cannot_be_placed_is_switched_to_at_a_keyframe_and_said_to_be_unpro
         .collect();
     let entry = units.iter().position(|unit| Some(unit.leg) == new).expect("units of the new leg");
     assert!(units[entry].keyframe && units[entry].rtp_time == switch.before);
-    assert!(units[entry - 1].rtp_time < switch.before, "output time goes on");
-    assert!(units[entry..].iter().all(|unit| Some(unit.leg) == new), "and the old leg is not returned to");
+    assert!(units[entry - 1].rtp_time < switch.before, "output timestamps keep increasing");
+    assert!(units[entry..].iter().all(|unit| Some(unit.leg) == new), "the stitch does not return to the old leg");
 }
 
 #[test]
 fn a_leg_in_another_space_after_a_death_is_joined_by_what_was_emitted_before() {
     let source = camera(VIDEO_AND_AUDIO, 3);
     let dying = Leg { dies: Some(ms(3_000)), ..leg(0, 0) };
-    // 400 ms behind: it begins with frames that the dead leg had brought.
+    // The new leg lags by 400 ms, so it starts with frames that the dead leg already delivered.
     let spaces = Spaces::Other { sequence: 30_000, timestamp: 1 << 30 };
     let late = Leg { spaces, ..leg(3_050, 400) };
     let config = StitchConfig { retained: ms(500), ..StitchConfig::default() };
@@ -264,7 +265,7 @@ fn of_two_legs_that_were_opened_anew_either_may_bring_the_first_keyframe_and_the
     let units = &source.tracks[0].units;
     let (anew, otherwise) =
         (Spaces::Other { sequence: 9_000, timestamp: 1 << 30 }, Spaces::Other { sequence: 30_000, timestamp: 1 << 29 });
-    // So that the search of the older one has lasted that long when the younger one's keyframe comes.
+    // The short wait lets the older leg's search expire before the newer leg's keyframe arrives.
     let config = StitchConfig { alignment_wait: ms(700), ..StitchConfig::default() };
     for (older, younger, spaces) in [(200, 0, anew), (0, 200, anew), (200, 0, otherwise), (0, 200, otherwise)] {
         let dying = Leg { dies: Some(ms(2_500)), ..leg(0, 0) };
@@ -276,7 +277,7 @@ fn of_two_legs_that_were_opened_anew_either_may_bring_the_first_keyframe_and_the
         ];
         let run = run(&source, &legs, &[], config, NEVER);
         let got: Vec<Bytes> = run.units(0).map(|(_, unit)| unit.annex_b(Codec::H264)).collect();
-        // The first keyframe after 3.25 s, and all that follows.
+        // The output must contain everything from the first keyframe after 3.25 s.
         let expected: Vec<Bytes> = units[100..].iter().map(|unit| expected_content(Codec::H264, unit)).collect();
         assert!(got.ends_with(&expected), "{} after {older} and {younger} ms", got.len());
         assert_eq!(run.discontinuities().count(), 1);
@@ -299,7 +300,7 @@ fn a_silent_track_is_covered_by_time() {
 fn a_track_that_wakes_after_the_handover_goes_on_without_a_gap() {
     let mut source = camera(VIDEO_AND_AUDIO, 5);
     source.tracks[1].units.retain(|unit| unit.sent < ms(500) || unit.sent >= ms(9_000));
-    // The numbers of what is left follow each other, as they do for a source that was silent.
+    // Renumber the remaining packets consecutively, as a source that paused would.
     let mut sequence = source.tracks[1].units[0].first_seq;
     for unit in &mut source.tracks[1].units {
         unit.first_seq = sequence;
@@ -354,7 +355,7 @@ fn markers_in_mid_unit_cost_one_unit_in_two_parts_and_no_more() {
     let units: Vec<_> = run.units(0).map(|(_, unit)| unit).collect();
     assert_eq!(units.windows(2).filter(|pair| pair[0].rtp_time == pair[1].rtp_time).count(), 1);
     assert_eq!(units[1].rtp_time, units[0].rtp_time);
-    // The last one waits for the next timestamp, for ever.
+    // The last frame is never emitted, because no later timestamp ends it.
     assert_eq!(units.len(), source.tracks[0].units.len());
     assert_eq!(run.counters.handovers, 1);
     assert_eq!(run.discontinuities().count(), 0);

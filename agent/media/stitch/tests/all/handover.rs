@@ -1,4 +1,4 @@
-//! Handovers in model time: every frame once, in order, none missing.
+//! Property tests in simulated time. They check that handovers deliver every frame exactly once and in order.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ prop_compose! {
     fn source_config(length: Duration)(
         seed: u64,
         tracks in kinds(),
-        // Most runs see the numbers wrap, somewhere.
+        // Make the sequence numbers wrap in most runs.
         first_sequence in prop_oneof![64_000_u16..=65_535, any::<u16>()],
         wraps_after_ms in 0..6_000_u32,
         wraps: bool,
@@ -39,7 +39,7 @@ prop_compose! {
     }
 }
 
-/// Legs that follow each other, one every 1.5 to 3 s, each anywhere between the camera and 450 ms behind it.
+/// Generates legs that open 1.5 to 3 s apart, each lagging the camera by up to 450 ms.
 fn legs(count: std::ops::RangeInclusive<usize>, spaces: BoxedStrategy<Spaces>) -> impl Strategy<Value = Vec<Leg>> {
     prop::collection::vec((0..=MAX_SKEW_MS, 1_500..3_000_u64, spaces), count).prop_map(|legs| {
         let mut opened = 0;
@@ -49,7 +49,7 @@ fn legs(count: std::ops::RangeInclusive<usize>, spaces: BoxedStrategy<Spaces>) -
             leg
         };
         let mut legs: Vec<Leg> = legs.into_iter().map(leg).collect();
-        // The first leg's space is output space: here, the camera's.
+        // The first leg defines the output's numbering, which the checks expect to be the camera's.
         if let Spaces::Other { .. } = legs[0].spaces {
             legs[0].spaces = Spaces::Same;
         }
@@ -77,7 +77,7 @@ fn losses(legs: usize) -> impl Strategy<Value = Vec<Loss>> {
     })
 }
 
-/// The losses that the source has tracks and units for.
+/// Keeps the losses that refer to existing tracks and units.
 fn within(source: &Source, losses: Vec<Loss>) -> Vec<Loss> {
     let fits = |loss: &Loss| source.tracks.get(loss.track).is_some_and(|track| loss.unit < track.units.len());
     losses.into_iter().filter(fits).collect()
@@ -87,7 +87,7 @@ proptest! {
     #![proptest_config(cases(100))]
 
     #[test]
-    fn handovers_between_relays_of_one_source_lose_nothing_and_pause_no_longer_than_the_skew(
+    fn handovers_lose_nothing_and_pause_for_at_most_the_skew(
         config in source_config(Duration::from_secs(14)),
         legs in legs(2..=6, Just(Spaces::Same).boxed()),
         close_after in 0..300_u64,
@@ -109,7 +109,7 @@ proptest! {
     }
 
     #[test]
-    fn what_any_leg_brought_whole_comes_out_and_what_none_brought_is_announced_to_the_packet(
+    fn delivered_units_are_emitted_and_losses_are_counted_exactly(
         config in source_config(Duration::from_secs(14)),
         legs in legs(2..=5, Just(Spaces::Same).boxed()),
         losses in losses(5),
@@ -123,7 +123,7 @@ proptest! {
     }
 
     #[test]
-    fn legs_in_other_spaces_and_packetisations_are_joined_by_content(
+    fn renumbered_and_repacketized_legs_align_by_content(
         config in source_config(Duration::from_secs(14)),
         legs in legs(2..=5, other_spaces()),
         close_after in 0..600_u64,
@@ -137,7 +137,7 @@ proptest! {
     }
 
     #[test]
-    fn losses_on_legs_in_other_spaces_are_filled_or_announced(
+    fn losses_on_renumbered_legs_are_filled_or_reported(
         config in source_config(Duration::from_secs(14)),
         legs in legs(2..=5, other_spaces()),
         losses in losses(5),

@@ -1,4 +1,4 @@
-//! Losses at the worst moment: found by the random runs, or by changing the code and seeing no test fail.
+//! Regression tests for packet loss at critical moments. Property tests and mutation testing found these cases.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ fn a_leg_with_a_hole_after_the_last_unit_covers_nothing() {
                 if leg == old || index != torn || position != 1 {
                     stitch.push(now, leg, TrackId(0), packet.clone());
                 }
-                // The new leg's sound starts when its picture has just been torn.
+                // The new leg's audio starts just after its video has lost a packet.
                 if leg == old && position == 0 || index >= torn && position == 2 {
                     for unit in &audio[2 * index..2 * index + 2] {
                         stitch.push(now, leg, TrackId(1), unit.packets[0].clone());
@@ -56,7 +56,8 @@ fn a_leg_with_a_hole_after_the_last_unit_covers_nothing() {
     assert!(covered_at > Some(torn), "covered in unit {covered_at:?}, torn in {torn}");
 }
 
-/// The relay's packets are counted otherwise: compared with the old leg's, unit 173 seemed to have come.
+/// The splitting relay numbers packets differently. Comparing its numbers with the old leg's would wrongly suggest that
+/// unit 173 was already emitted.
 #[test]
 fn numbers_of_a_relay_that_splits_packets_hide_no_loss_on_another_leg() {
     let source = camera(8_501_063_580_097_518_481, &[Kind::H265], 300);
@@ -88,7 +89,7 @@ fn a_leg_that_closes_before_it_said_anything_leaves_no_trace() {
     assert_eq!(outputs.len(), source.tracks[0].units.len());
 }
 
-/// The fourth leg is placed by what waits on the third, past its hole, and begins in the hole.
+/// The newest leg starts inside the previous leg's gap and aligns against the units queued after that gap.
 #[test]
 fn a_leg_that_begins_where_another_has_a_hole_fills_it() {
     let source = camera(69_549_821_235_792_994, &[Kind::H264], 300);

@@ -1,4 +1,5 @@
-//! The stitch before cameras, networks and nodes as the model has them. One program: each links the model anew.
+//! Tests the stitch against simulated cameras, networks and nodes. All tests share one binary so that the model is
+//! linked only once.
 
 mod bridge;
 mod cameras;

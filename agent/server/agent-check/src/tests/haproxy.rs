@@ -1,4 +1,4 @@
-//! The responder by raw TCP, and polled by the real HAProxy.
+//! Tests the agent-check responder over raw TCP and against the real HAProxy.
 
 use std::collections::{HashMap, HashSet};
 
@@ -27,15 +27,15 @@ async fn start_with(settings: AgentCheckSettings, word: BalancerWord) -> (AgentC
 }
 
 async fn next(polls: &mut mpsc::Receiver<Poll>) -> Poll {
-    tokio::time::timeout(SOON, polls.recv()).await.expect("a poll in time").expect("the responder lives")
+    tokio::time::timeout(SOON, polls.recv()).await.expect("a poll in time").expect("the responder is running")
 }
 
-/// What is answered to a poller that sends this.
+/// Sends `sent` as a poller would, and returns the response.
 async fn poll(check: &AgentCheck, sent: &[u8]) -> String {
     let mut stream = TcpStream::connect(check.local_addr()).await.unwrap();
     let _ = stream.write_all(sent).await;
     let mut answer = Vec::new();
-    // A close with unread bytes on the other side is a reset here, after the answer.
+    // If the responder closes with unread input, this side sees a reset after the response.
     while matches!(stream.read_buf(&mut answer).await, Ok(1..)) {}
     String::from_utf8(answer).unwrap()
 }
@@ -59,7 +59,7 @@ async fn a_balancer_of_a_zone_that_sees_to_itself_hears_of_a_small_share_and_any
 async fn each_word_is_said_as_haproxy_knows_it() {
     let (check, _polls) = start(DRAIN).await;
     let up = BalancerWord::Up { weight: 70 };
-    // Each is told `ready` for a while after it was told `drain`, or when it is new.
+    // A poller receives `ready` for a while when it is new or after it received `drain`.
     for (word, expected) in [
         (up, "ready up 70%\n"),
         (up, "up 70%\n"),
@@ -75,8 +75,8 @@ async fn each_word_is_said_as_haproxy_knows_it() {
             }
         }
         assert_eq!(poll(&check, b"lb1\nweight 100\n").await, expected);
-        assert_eq!(poll(&check, b"lb1 weight 100").await, expected, "added while HAProxy ran");
-        assert_eq!(poll(&check, b"lb1\n").await, expected.replace("70%", "100%"), "of a weight of 1");
+        assert_eq!(poll(&check, b"lb1 weight 100").await, expected, "a server added at runtime");
+        assert_eq!(poll(&check, b"lb1\n").await, expected.replace("70%", "100%"), "a server with the default weight of 1");
     }
 }
 
@@ -104,7 +104,7 @@ async fn a_poll_is_reported_with_who_asked_and_what_it_was_told() {
 #[tokio::test]
 async fn players_are_told_whether_the_node_leaves_and_are_no_balancer() {
     let (check, mut polls) = start(BalancerWord::Up { weight: 100 }).await;
-    // As long as HAProxy's, which comes in more than one piece.
+    // Make the request longer than the first read, as HAProxy's requests are.
     let ask = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: live\r\nCookie: {}\r\n\r\n", "x".repeat(MAX_LINE));
     for (word, leaves) in [
         (BalancerWord::Up { weight: 100 }, "false"),
@@ -127,7 +127,7 @@ async fn players_are_told_whether_the_node_leaves_and_are_no_balancer() {
     }
     assert!(poll(&check, ask("/mtxfleet/player.js").as_bytes()).await.contains("window.mtxfleet"));
     assert!(poll(&check, ask("/v1/drain").as_bytes()).await.starts_with("HTTP/1.1 404 "));
-    assert_eq!(polls.try_recv().ok(), None, "a drain would wait for them");
+    assert_eq!(polls.try_recv().ok(), None, "a drain must not wait for players");
 }
 
 #[tokio::test]
@@ -192,18 +192,19 @@ async fn a_report_that_nobody_takes_is_counted_and_the_poller_answered_all_the_s
     );
 }
 
-/// HAProxy with its file as rendered, and two backends as they were before those said that they have weights: one names itself
-/// to the agent, one does not.
+/// HAProxy with a generated configuration, plus two old-style backends without the weight marker. One of those
+/// identifies itself to the agent, and the other does not.
 struct Haproxy {
     dir: tempfile::TempDir,
     _process: Process,
 }
 
-/// Backends whose servers have a weight of 100, and those with HAProxy's own 1.
+/// The generated backends, whose servers have a weight of 100. The `EARLIER` backends use HAProxy's default weight of
+/// 1.
 const RENDERED: [&str; 2] = ["ingestion", "distribution_rtsp"];
 const EARLIER: [&str; 2] = ["earlier", "plain"];
 
-/// Of a server, from a row of `show stat`.
+/// A server's state, from a row of `show stat`.
 #[derive(Debug, PartialEq, Eq)]
 struct State {
     status: String,
@@ -246,7 +247,7 @@ impl Haproxy {
         answer
     }
 
-    /// Of the backend's only server in `show stat`.
+    /// Returns a column of `show stat` for the backend's only server.
     async fn column(&self, backend: &str, name: &str) -> String {
         let stat = self.command("show stat").await;
         let header = stat.lines().next().unwrap().trim_start_matches("# ");
@@ -270,7 +271,7 @@ impl Haproxy {
     }
 }
 
-/// Passes the health checks of the rendered file.
+/// Starts a mock RTSP server that passes the health checks of the generated configuration.
 async fn healthy_server() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -301,13 +302,14 @@ async fn haproxy_obeys_each_word_and_every_backend_polls_under_its_own_name() {
     check.set_word(BalancerWord::Drain);
     haproxy.becomes("DRAIN (agent)", "10").await;
 
-    // `ready` ends it, and `up` alone leaves an operator's own as it is: also that of an agent that was started again.
+    // `ready` ends the agent's drain. A plain `up` leaves an operator's manual drain in place, even after the agent
+    // restarts.
     let file = state_file(haproxy.dir.path());
     check.keep_in(state_file(haproxy.dir.path()));
     let up = BalancerWord::Up { weight: 60 };
     check.set_word(up);
     haproxy.becomes("UP", "60").await;
-    wait_for("all to know it", async || file.load().unwrap().is_some_and(|known: BTreeSet<_>| known.len() == 4)).await;
+    wait_for("all pollers to receive ready", async || file.load().unwrap().is_some_and(|known: BTreeSet<_>| known.len() == 4)).await;
     for backend in RENDERED.into_iter().chain(EARLIER) {
         haproxy.command(&format!("set server {backend}/d1 state drain")).await;
     }
@@ -316,10 +318,10 @@ async fn haproxy_obeys_each_word_and_every_backend_polls_under_its_own_name() {
     wait_for("its port", async || TcpListener::bind(again.listen).await.is_ok()).await;
     let up = BalancerWord::Up { weight: 70 };
     let (check, mut polls) = start_with(again, up).await;
-    tokio::time::timeout(SOON, all_told_twice(&mut polls, up)).await.expect("every backend polls on");
+    tokio::time::timeout(SOON, all_told_twice(&mut polls, up)).await.expect("every backend keeps polling");
     haproxy.becomes("DRAIN (agent)", "70").await;
     check.set_word(BalancerWord::Drain);
-    tokio::time::timeout(SOON, all_told_twice(&mut polls, DRAIN)).await.expect("every backend polls on");
+    tokio::time::timeout(SOON, all_told_twice(&mut polls, DRAIN)).await.expect("every backend keeps polling");
     check.set_word(up);
     haproxy.becomes("UP", "70").await;
 
@@ -328,12 +330,12 @@ async fn haproxy_obeys_each_word_and_every_backend_polls_under_its_own_name() {
     check.set_word(BalancerWord::Up { weight: 80 });
     haproxy.becomes("UP", "80").await;
 
-    // An agent that is gone changes nothing: the last word stays.
+    // When the agent stops, HAProxy keeps the last state.
     check.set_word(BalancerWord::Drain);
     haproxy.becomes("DRAIN (agent)", "80").await;
     drop(check);
     for backend in RENDERED.into_iter().chain(EARLIER) {
-        wait_for("a poll in vain", async || haproxy.column(backend, "agent_status").await == "L4CON").await;
+        wait_for("a failed poll", async || haproxy.column(backend, "agent_status").await == "L4CON").await;
     }
     haproxy.becomes("DRAIN (agent)", "80").await;
 }
@@ -343,7 +345,8 @@ fn state_file(dir: &std::path::Path) -> StateFile<BTreeSet<String>> {
     StateFile::open(&StateDir::open(dir, writer).unwrap(), "balancers.json").unwrap()
 }
 
-/// Twice, since a state that must not change shows only when the first answer has been acted on.
+/// Waits until every backend has received the state twice. The second poll proves that HAProxy has acted on the first
+/// response.
 async fn all_told_twice(polls: &mut mpsc::Receiver<Poll>, word: BalancerWord) {
     let mut told = HashMap::<String, u32>::new();
     while told.len() < 4 || told.values().any(|times| *times < 2) {

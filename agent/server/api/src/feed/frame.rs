@@ -1,4 +1,5 @@
-//! One event as clients are told it: whole, or what a worker process needs of it.
+//! Serializes events for the feed. Each event is available in full, or filtered to the legs that concern one worker
+//! process.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -6,25 +7,25 @@ use axum::body::Bytes;
 use mtxfleet_wire::{EventId, EventKind, FleetEvent, LegNotice, WorkerId};
 use tokio::time::Instant;
 
-/// Legs that one event names: what concerns more is told in several. Workers hang up at an event of 1 MiB, and a leg with the
-/// longest names takes 2.3 KiB.
+/// An event with more legs than this is split into several. Workers disconnect if an event reaches 1 MiB, and a leg
+/// with maximum-length names takes 2.3 KiB.
 const LEGS_AT_ONCE: usize = 400;
 
-/// Made once for all clients.
+/// A serialized event, shared by all clients.
 #[derive(Debug)]
 pub(super) struct Frame {
     pub id: EventId,
     pub published: Instant,
     pub whole: Bytes,
-    /// Without its legs, which stand below.
+    /// The event without its legs, which are stored in `legs`.
     event: FleetEvent,
     legs: HashMap<WorkerId, Vec<LegNotice>>,
-    /// For a worker process that has none of the legs; `None`: nothing.
+    /// The message for a worker process that owns none of the legs. `None` if such a process does not need the event.
     bare: Option<Bytes>,
 }
 
 impl Frame {
-    /// Each has an id of its own: of two that are alike clients drop the second.
+    /// Serializes an event into one or more frames. Each frame has its own ID, because clients discard duplicate IDs.
     pub(super) fn of(event: &FleetEvent) -> Vec<Self> {
         let mut event = event.clone();
         let legs = event.what.legs_mut().map(std::mem::take).unwrap_or_default();
@@ -45,7 +46,7 @@ impl Frame {
     fn new(mut event: FleetEvent, legs: &[LegNotice]) -> Option<Self> {
         let whole = naming(&event, legs.to_vec())?;
         let is_told = match &mut event.what {
-            // Also to who has no leg there: nobody moves to a node that drains.
+            // Workers without a leg on the node need these events too, so that they never move to a draining node.
             EventKind::DrainNotice(_)
             | EventKind::DrainCancelled { .. }
             | EventKind::CamerasHandedOver { .. }
@@ -64,12 +65,12 @@ impl Frame {
         Some(Self { id: event.id.clone(), published: Instant::now(), whole, event, legs: by_worker, bare })
     }
 
-    /// Whether a process with these workers is told anything.
+    /// Whether a process with these workers receives this event.
     pub(super) fn concerns(&self, workers: &BTreeSet<WorkerId>) -> bool {
         self.bare.is_some() || workers.iter().any(|worker| self.legs.contains_key(worker))
     }
 
-    /// What a process with these workers is told; `None`: nothing.
+    /// Returns the message for a process with these workers, or `None` if the event does not concern it.
     pub(super) fn share(&self, workers: &BTreeSet<WorkerId>) -> Option<Bytes> {
         let theirs = workers.iter().filter_map(|worker| self.legs.get(worker));
         let legs: Vec<LegNotice> = theirs.flatten().cloned().collect();
@@ -87,7 +88,7 @@ fn naming(event: &FleetEvent, legs: Vec<LegNotice>) -> Option<Bytes> {
 
 fn text(event: &FleetEvent) -> Option<Bytes> {
     let json = serde_json::to_string(event).ok()?;
-    // JSON has no line breaks, so one `data:` line holds it.
+    // Compact JSON contains no line breaks, so a single `data:` line is enough.
     Some(format!("id: {}\nevent: {}\ndata: {json}\n\n", event.id, event.what.name()).into())
 }
 

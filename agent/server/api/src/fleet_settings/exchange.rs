@@ -1,4 +1,5 @@
-//! Versions on their way from one agent to another: sealed with the cluster key, since they hold passwords.
+//! Transfers versions of the fleet settings between agents. They are compressed and encrypted with the cluster key,
+//! because they contain passwords.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,23 +18,22 @@ use crate::recordings::fetch;
 
 pub const ADDRESS: &str = "/v1/settings/versions";
 
-/// Bytes of text in one answer, but for a version that is longer.
+/// The amount of settings text per response. A single larger version is still sent.
 const AT_ONCE: usize = 1 << 20;
-/// Bytes of an answer, at most.
 const LONGEST: usize = 8 << 20;
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// Body of the question.
+/// A request for missing versions of the fleet settings.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct KnownVersions {
-    /// Versions that the one who asks has.
+    /// The versions that the calling agent already has.
     pub has: BTreeSet<SettingsId>,
 }
 
-/// What `known` lacks, for whoever has the key.
+/// Returns the encrypted versions that are missing from `known`.
 ///
 /// # Errors
-/// When the machine gives no random numbers.
+/// Fails if the operating system cannot provide random bytes.
 pub fn answer(history: &History, known: &KnownVersions, key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
     let lacking = history.lacking(&known.has, AT_ONCE);
     seal(&serde_json::to_vec(&lacking.iter().map(Arc::as_ref).collect::<Vec<&Version>>())?, key)
@@ -42,26 +42,26 @@ pub fn answer(history: &History, known: &KnownVersions, key: &ClusterKey) -> any
 fn seal(text: &[u8], key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
     let mut packed = zstd::bulk::compress(text, 0)?;
     let mut nonce = [0; NONCE];
-    getrandom::fill(&mut nonce).context("this machine gives no random numbers")?;
+    getrandom::fill(&mut nonce).context("cannot get random bytes from the operating system")?;
     let tag = Cipher::new(&key.settings_key()).seal(&nonce, &[], &mut packed);
     Ok([&nonce[..], &tag, &packed].concat())
 }
 
 fn open(sealed: &[u8], keys: &[ClusterKey]) -> anyhow::Result<Vec<u8>> {
-    let (nonce, rest) = sealed.split_first_chunk::<NONCE>().context("it is too short")?;
-    let (tag, packed) = rest.split_first_chunk::<TAG>().context("it is too short")?;
+    let (nonce, rest) = sealed.split_first_chunk::<NONCE>().context("the encrypted settings are truncated")?;
+    let (tag, packed) = rest.split_first_chunk::<TAG>().context("the encrypted settings are truncated")?;
     let with = |key: &ClusterKey| {
         let mut packed = packed.to_vec();
         Cipher::new(&key.settings_key()).open(nonce, &[], &mut packed, tag).then_some(packed)
     };
-    let packed = keys.iter().find_map(with).context("it is sealed with another cluster.key")?;
+    let packed = keys.iter().find_map(with).context("the settings were encrypted with a different cluster.key")?;
     Ok(zstd::bulk::decompress(&packed, LONGEST)?)
 }
 
-/// What the agent at `http` has and this one lacks, a part of it if that is much.
+/// Fetches the versions that this agent lacks from the agent at `http`. One call may return only some of them.
 ///
 /// # Errors
-/// No answer, or one that is not the fleet's.
+/// Fails if the request fails or the response cannot be decrypted with any of `keys`.
 pub async fn ask(
     client: &reqwest::Client,
     agent_login: &AgentLogin,
@@ -88,14 +88,14 @@ mod tests {
         let [old, new] = [0x0f, 0xab].map(|byte| ClusterKey::new([byte; 32]));
         let mut history = History::default();
         let text = "token = \"s3cret-s3cret-s3cret\"\n".repeat(4);
-        history.change(Change { text, ..Change::default() }, 1, UnixMillis(1)).expect("the first");
+        history.change(Change { text, ..Change::default() }, 1, UnixMillis(1)).expect("create the first version");
         let sealed = answer(&history, &KnownVersions { has: BTreeSet::new() }, &old).expect("sealed");
         assert!(!sealed.windows(6).any(|part| part == b"s3cret"));
         for keys in [&[old][..], &[new, old]] {
-            let opened = open(&sealed, keys).expect("it has the key");
+            let opened = open(&sealed, keys).expect("one of the keys matches");
             assert_eq!(serde_json::from_slice::<History>(&opened).expect("read"), history);
         }
-        open(&sealed, &[new]).expect_err("another fleet's");
-        open(&sealed[..30], &[old]).expect_err("half of it");
+        open(&sealed, &[new]).expect_err("a different key should fail");
+        open(&sealed[..30], &[old]).expect_err("truncated data should fail");
     }
 }

@@ -1,8 +1,9 @@
-//! What the status page asks for all the time: what has changed since it asked last. It waits until something has.
+//! The long-polling endpoint behind the status page. It returns what has changed since the page's previous request, and
+//! waits if nothing has.
 //!
-//! Each thing that the page shows is a line of JSON under a key. Its figures are rounded, so that most lines stay as they are, and a
-//! page of 2,000 streams costs some kilobytes a second, not half a megabyte. Lines are made when somebody asks, and answers once
-//! for all who ask the same. The form of it is between this file and `page.js`, and changes with them.
+//! Each item on the page is a *line*: a JSON value under a key. Numbers are rounded so that most lines rarely change,
+//! which reduces the traffic for 2,000 streams from half a megabyte to a few kilobytes per second. Lines are built on
+//! demand, and identical requests share one response. The format is private to this module and `page.js`.
 
 mod day;
 mod lines;
@@ -28,35 +29,35 @@ pub use day::Days;
 use lines::Line;
 use moves::Moves;
 
-/// Workers write their records every 3 s.
+/// Matches the interval at which workers publish their records.
 const WORKERS_EVERY: Duration = Duration::from_secs(3);
 
 const WORKERS_OLD: Duration = Duration::from_secs(10);
 
-/// Who asks waits at most so long for news, and learns that the agent lives.
+/// The maximum wait for changes. An empty response then tells the page that the agent is still up.
 const NEWS_WITHIN: Duration = Duration::from_secs(3);
 
-/// Lines are made so often at most: in a drain an agent shows something new twenty times a second.
+/// The minimum time between rebuilds of the lines. During a drain, the snapshot changes about twenty times per second.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Lines that went and are remembered. Who asks again after more of them gets everything.
+/// The number of line removals that are remembered. A client that has missed more gets a full response.
 const GONE: usize = 10_000;
 
-/// Answers of one version that are kept. Most pages ask for what came after the version before.
+/// The number of responses cached per version. Most clients ask for the changes since the previous version.
 const ANSWERS: usize = 8;
 
-/// `?since=RUN.VERSION&all=1`
+/// The query string, as in `?since=RUN.VERSION&all=1`.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(crate) struct NewsQuery {
     since: String,
-    /// Streams and workers that nothing ails, too, however many there are.
+    /// Set to 1 to include all healthy streams and workers, however many there are.
     all: Option<u64>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Live {
-    /// Versions of another run of the agent say nothing.
+    /// Identifies this run of the agent. Version numbers from other runs are meaningless.
     run: u64,
     state: Mutex<VersionedLines>,
     workers: Mutex<Workers>,
@@ -66,18 +67,18 @@ pub(crate) struct Live {
 
 #[derive(Debug, Default)]
 struct VersionedLines {
-    /// What the lines were made of, and when.
+    /// The snapshot and worker records from which the lines were built.
     of: Option<(Arc<Snapshot>, Found)>,
     looked: Option<Instant>,
     version: u64,
-    /// The version in which a line changed or went last.
+    /// The latest version in which a line was changed or removed.
     changed: u64,
     lines: BTreeMap<String, Kept>,
     moves: Moves,
     gone: VecDeque<(u64, String)>,
-    /// The version at which the oldest of `gone` that was forgotten went.
+    /// The version of the newest removal that has been evicted from `gone`.
     forgotten: u64,
-    /// Of this version, by what they were asked for.
+    /// Cached responses for the current version, keyed by the request's `since` and `all`.
     answers: BTreeMap<(u64, bool), Bytes>,
 }
 
@@ -87,7 +88,7 @@ struct Kept {
     changed: u64,
 }
 
-/// What came of reading them: `None` before the first time, and why they could not be read.
+/// The result of reading the worker records, or `None` before the first read.
 type Found = Option<Result<Arc<FoundWorkers>, String>>;
 
 #[derive(Debug, Default)]
@@ -96,21 +97,21 @@ struct Workers {
     asked: Option<Instant>,
 }
 
-/// What is to be said now.
+/// The response that would be sent now.
 struct Current {
     answer: Result<Bytes, ApiError>,
-    /// It is worth saying.
+    /// Whether the response contains changes.
     has_news: bool,
-    /// The newest snapshot is not in it yet, and will be then.
+    /// Set if the response does not yet reflect the latest snapshot. The lines can be rebuilt at this time.
     look_again: Option<Instant>,
 }
 
 #[derive(Debug, Serialize)]
 struct News<'a> {
     since: String,
-    /// Of the agent's clock, milliseconds since 1970.
+    /// The agent's time in Unix milliseconds.
     at: u64,
-    /// Nothing that the page has from before holds.
+    /// Whether the page must discard everything that it received earlier.
     whole: bool,
     lines: BTreeMap<&'a String, &'a RawValue>,
     gone: Vec<&'a String>,
@@ -121,10 +122,10 @@ impl Live {
         Self { run: Clock::wall().0, state: Mutex::default(), workers: Mutex::default(), days, budget }
     }
 
-    /// A JSON object, at once or as soon as there is something to say.
+    /// Returns the changes as JSON, waiting until there are some or the long poll times out.
     ///
     /// # Errors
-    /// When there is no room for a long one.
+    /// Fails if the memory budget for large responses is exhausted.
     pub(crate) async fn answer(
         self: &Arc<Self>,
         mut snapshot: watch::Receiver<Arc<Snapshot>>,
@@ -151,7 +152,8 @@ impl Live {
         }
     }
 
-    /// Waits for nobody: records of workers are of the last reading, which this may begin.
+    /// Builds the current response without waiting. It uses the last worker records that were read, and may start a new
+    /// read in the background.
     fn look(
         self: &Arc<Self>,
         now: Instant,
@@ -183,7 +185,7 @@ impl Live {
         if workers.asked.is_some_and(|asked| now < asked + WORKERS_EVERY) {
             return;
         }
-        // Nobody has looked for a while: what was read then is no news.
+        // The page has not been open for a while, so discard the stale records.
         if workers.asked.is_some_and(|asked| now > asked + WORKERS_OLD) {
             workers.found = None;
         }
@@ -224,7 +226,7 @@ impl VersionedLines {
         }
     }
 
-    /// And whether it has anything new.
+    /// Returns the response, and whether it contains changes.
     fn answer(&mut self, run: u64, asked: &NewsQuery, budget: &Budget) -> (Result<Bytes, ApiError>, bool) {
         let since =
             asked.since.split_once('.').and_then(|(of, version)| Some((of.parse().ok()?, version.parse().ok()?)));

@@ -1,4 +1,5 @@
-//! Recordings that outlived their node, or are older than what nodes keep.
+//! Serves recordings from the archive in object storage. These are recordings that nodes have already deleted, or whose
+//! node no longer exists.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,8 @@ use super::{ListQuery, Recordings, SOON, Wanted, busy, gateway, mp4, rfc3339};
 use crate::error::ApiError;
 
 impl Recordings {
-    /// What the archive has of it, and why there may be more.
+    /// Lists the archived spans of `stream`. The second value is set if the list may be incomplete, and gives the
+    /// reason.
     pub(super) async fn archived_spans(
         &self,
         stream: &StreamName,
@@ -22,22 +24,23 @@ impl Recordings {
         let (from, to) = query.times();
         let listed = archive.spans(stream, from, to);
         let listed = match query.ago {
-            Some(_) => timeout(SOON, listed).await.unwrap_or_else(|_| Err("it does not answer in time".to_owned())),
+            Some(_) => timeout(SOON, listed).await.unwrap_or_else(|_| Err("the archive did not respond in time".to_owned())),
             None => listed.await,
         };
         let (spans, why) = match listed {
             Ok((spans, goes_on)) => {
-                let more = |next: UnixMillis| format!("it has more; ask again with start={}", next.to_rfc3339());
+                let more = |next: UnixMillis| format!("the list is truncated, request the rest with start={}", next.to_rfc3339());
                 (spans, goes_on.map(more))
             }
             Err(why) => (Vec::new(), Some(why)),
         };
-        let node = || NodeId::new(Archive::NAME).expect("letters are valid");
+        let node = || NodeId::new(Archive::NAME).expect("the archive's name is a valid node ID");
         (spans, why.map(|why| UnansweredNode { node: node(), why }))
     }
 
-    /// `None`: nothing of that time is there, or nothing that a node lacks whose recording goes back to `since`. Segments by their
-    /// numbers are for workers, who follow a stream that is recorded now.
+    /// Plays a time range from the archive. Returns `None` if the archive has nothing for that range, or nothing before
+    /// `since`, where a node's own recording starts. Requests by segment number are not served, because workers use
+    /// them only for streams that are still being recorded.
     pub(super) async fn archived(
         &self,
         stream: &StreamName,
@@ -50,6 +53,6 @@ impl Recordings {
         let Some(start) = rfc3339::parse(start).filter(|start| *start < since) else { return Ok(None) };
         let permit = Arc::clone(&self.free).try_acquire_owned().map_err(|_| busy())?;
         let playing = archive.play(stream, start, Duration::from_secs_f64(*duration), since).await;
-        Ok(playing.map_err(|why| gateway(&format!("the archive: {why}")))?.map(|playing| mp4(playing, permit)))
+        Ok(playing.map_err(|why| gateway(&format!("cannot read from the archive: {why}")))?.map(|playing| mp4(playing, permit)))
     }
 }

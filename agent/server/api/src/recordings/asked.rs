@@ -1,4 +1,4 @@
-//! What may be asked for of a recording.
+//! Parses and validates the query parameters of the recordings and playback routes.
 
 use std::time::Duration;
 
@@ -11,20 +11,21 @@ use super::segments::Position;
 use super::{ANSWER_WITHIN, SOON, rfc3339};
 use crate::error::ApiError;
 
-/// Seconds that one request may ask for.
+/// The maximum duration of one playback request, in seconds.
 const LONGEST: f64 = 3600.0;
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 pub(crate) struct ListQuery {
-    /// Only what lies after it.
+    /// Lists only recordings after this time.
     #[schemars(extend("format" = "date-time"))]
     pub(super) start: Option<String>,
-    /// Only what lies before it.
+    /// Lists only recordings before this time.
     #[schemars(extend("format" = "date-time"))]
     pub(super) end: Option<String>,
-    /// Only segments that began about so many seconds ago, by the clock of each node, and spans where there are none.
+    /// Lists only segments that started about this many seconds ago, by each node's clock. Nodes without such segments
+    /// list spans instead.
     pub(super) ago: Option<u64>,
-    /// Only what this node itself holds.
+    /// Lists only this node's own recordings.
     #[serde(default)]
     pub(super) here: bool,
 }
@@ -45,7 +46,7 @@ impl ListQuery {
         self.ago.map_or(Selection::Between(from.unwrap_or(UnixMillis(0)), to), near)
     }
 
-    /// As parameters of a request, in which `None` is left out.
+    /// Returns the time range as query parameters. Those that are `None` are omitted from the request.
     pub(super) fn range(&self) -> [(&'static str, Option<&str>); 2] {
         [("start", self.start.as_deref()), ("end", self.end.as_deref())]
     }
@@ -53,36 +54,37 @@ impl ListQuery {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct PlaybackQuery {
-    /// Whose recording; without it, that of the node that has this time, or the archive's.
+    /// The node to play from. By default, the node or archive that has the requested time.
     pub(super) node: Option<String>,
-    /// Only what this node itself holds.
+    /// Plays only from this node's own recordings.
     #[serde(default)]
     pub(super) here: bool,
-    /// From the keyframe at or before it. Not needed where `run` and `segment` are.
+    /// Playback starts at the last keyframe at or before this time. Not required with `run` and `segment`.
     #[schemars(required, extend("format" = "date-time"))]
     pub(super) start: Option<String>,
-    /// Seconds, at most. Not needed where `run` and `segment` are.
+    /// The maximum duration in seconds. Not required with `run` and `segment`.
     #[schemars(required, range(max = LONGEST), extend("exclusiveMinimum" = 0))]
     duration: Option<f64>,
-    /// With `segment`: what that file holds, or the next of its run, whatever `start` says.
+    /// Together with `segment`, selects a segment file, or the next one in the same run. Takes precedence over `start`.
     run: Option<String>,
     segment: Option<u64>,
-    /// With `segment`: the byte to go on at.
+    /// With `segment`, the byte offset at which to resume.
     #[serde(default)]
     from: u64,
-    /// With `segment`: the list of its frames, as JSON; with `start`, of those around that time.
+    /// With `segment`, returns the segment's frame index as JSON. If `start` is also set, only frames near that time
+    /// are listed.
     #[serde(default)]
     index: bool,
 }
 
-/// What of a recording is asked for.
+/// The requested part of a recording.
 pub(super) enum Wanted {
     Time { start: String, duration: f64 },
     Segment(Position),
 }
 
 impl Wanted {
-    /// What is left of it where the recording begins later.
+    /// Returns the part of the range from `since` onwards, if `since` lies within the range.
     pub(super) fn rest(&self, since: UnixMillis) -> Option<Self> {
         let Self::Time { start, duration } = self else { return None };
         let late = since.0.checked_sub(rfc3339::parse(start)?.0).filter(|late| *late > 0)? as f64 / 1e3;
@@ -101,13 +103,14 @@ impl Wanted {
         check_time(&start)?;
         if !(duration > 0.0 && duration <= LONGEST) {
             return Err(ApiError::bad(format!(
-                "`duration` is over 0 and at most {LONGEST} seconds; ask again for what follows"
+                "`duration` must be greater than 0 and at most {LONGEST} seconds: use several requests for \
+                 a longer range"
             )));
         }
         Ok(Self::Time { start, duration })
     }
 
-    /// What is to be in a list that holds it.
+    /// Returns the list query that covers this range.
     pub(super) fn in_lists(&self) -> ListQuery {
         let Self::Time { start, duration } = self else { return ListQuery::default() };
         let end = rfc3339::parse(start).map(|start| UnixMillis(start.0 + (duration * 1e3) as u64).to_rfc3339());
@@ -132,11 +135,12 @@ impl Wanted {
 }
 
 pub(super) const HOW_TO_ASK: &str =
-    "write ?start=RFC3339&duration=SECONDS, or ?run=RUN&segment=NUMBER, and &node=ID for another than this one";
+    "invalid query: use ?start=RFC3339&duration=SECONDS or ?run=RUN&segment=NUMBER, and add &node=ID to \
+     select a node";
 
 pub(super) fn check_time(time: &str) -> Result<(), ApiError> {
     match rfc3339::is_time(time) {
         true => Ok(()),
-        false => Err(ApiError::bad(format!("{time:?} is no time; write RFC 3339, such as 2026-01-31T12:00:00.5Z"))),
+        false => Err(ApiError::bad(format!("{time:?} is not a valid time: use RFC 3339, such as 2026-01-31T12:00:00.5Z"))),
     }
 }

@@ -1,5 +1,6 @@
-//! Which files a recording has, found by time or by their run. A camera's month is 86,400 of them: each is opened once, only near what
-//! is asked for, and the folder is listed only where it may have changed.
+//! Finds the segment files of a recording, by time or by run. A month of one camera is 86,400 files, so this module
+//! opens only files near the requested position, caches their headers, and lists a directory only if it may have
+//! changed.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -13,30 +14,33 @@ use mtxfleet_mediamtx::recorded::head;
 use mtxfleet_wire::UnixMillis;
 use tokio::time::Instant;
 
-/// Heads in memory, of all folders together: some 20 MB.
+/// The maximum number of cached headers across all directories, which take about 20 MB.
 const MOST_KEPT: usize = 100_000;
 
-/// Given on either side of a time: two hours of half minutes. In local time that also holds what has an earlier name than the
-/// one before it, since clocks were set back.
+/// The number of segments returned on each side of a time, which is two hours of 30 s segments. That also covers files
+/// whose local-time names are out of order after the clocks were set back.
 const NEAR: usize = 256;
 
-/// Given at most where no time is asked for, the newest: a day of half minutes.
+/// The number of newest segments returned if no time is given, which is one day of 30 s segments.
 const NEWEST: usize = 2_880;
 
-/// File systems date a change by a clock that ticks a hundred times a second or more: two changes may have one time.
+/// Two changes within this time may get the same modification time, because file system clocks may tick as rarely as
+/// 100 times per second.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Some do not date folders at all: one that seems as it was is listed again after so long.
+/// An apparently unchanged directory is listed again after this time, because some file systems do not update directory
+/// modification times.
 const TRUSTED: Duration = Duration::from_secs(5);
 
-/// Which of a stream's segments are asked for.
+/// Selects segments of a stream by time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Selection {
     Near(UnixMillis),
     Between(UnixMillis, UnixMillis),
 }
 
-/// What is known of all folders. Who wants one that another request looks into waits for that.
+/// The cache of all recording directories. Each has its own lock, so only requests for the same directory wait for each
+/// other.
 #[derive(Debug, Default)]
 pub(super) struct Folders(Mutex<HashMap<PathBuf, CachedFolder>>);
 
@@ -48,19 +52,20 @@ struct CachedFolder {
 
 #[derive(Debug, Default)]
 struct Folder {
-    /// By name, of the files that were opened and are there yet.
+    /// The headers of the files that have been read and still exist, by file name.
     heads: HashMap<OsString, Head>,
-    /// When it last changed, and since when that is taken for true.
+    /// The directory's modification time, and when that value was first observed.
     changed: Option<(SystemTime, Instant)>,
-    /// Segments that nothing follows in their run, while the folder is as it was.
+    /// Segments known to be the last of their run. Valid only while the directory is unchanged.
     last: Vec<(String, u64)>,
 }
 
-/// The files of a folder, by name. That is by time, but for an hour that came twice.
+/// The files of a directory, sorted by name. This is chronological order, except for the repeated hour when clocks are
+/// set back.
 struct Files<'a> {
     names: Vec<OsString>,
     heads: &'a mut HashMap<OsString, Head>,
-    /// `None` for one that is damaged, or has just been made: it is read again.
+    /// Reads a file's header. `None`, for a corrupt or newly created file, is not cached.
     read: &'a mut dyn FnMut(&OsStr) -> Option<Head>,
 }
 
@@ -69,7 +74,7 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Folders {
-    /// By begin.
+    /// Returns the selected segments, sorted by start time.
     pub(super) fn segments(&self, path: &Path, asked: Selection) -> Vec<Head> {
         self.look(path, |folder| folder.files(path, &mut |name| read(path, name)).segments(asked))
     }
@@ -80,7 +85,8 @@ impl Folders {
         known.or_else(|| first().map(|(path, _)| path))
     }
 
-    /// The segments of a run from this one on, in order: at least the next that there is.
+    /// Returns the segments of `run` from `number` onwards, in order. The result includes at least the next existing
+    /// segment.
     pub(super) fn of_run(&self, path: &Path, run: &str, number: u64) -> Vec<(PathBuf, Head)> {
         let read = &mut |name: &OsStr| read(path, name);
         let found = self.look(path, |folder| folder.of_run(path, (run, number), Instant::now(), read));
@@ -112,13 +118,13 @@ fn read(folder: &Path, name: &OsStr) -> Option<Head> {
     allowed(head(&path), &path).flatten().map(|(head, _)| head)
 }
 
-/// What this agent may not read looks as if it were not there.
+/// Treats a file that cannot be read as missing, and logs one warning if the cause is permissions.
 fn allowed<T>(read: io::Result<T>, path: &Path) -> Option<T> {
     static SAID: Once = Once::new();
     if read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
         SAID.call_once(|| {
             let path = path.display();
-            tracing::warn!(%path, "this agent's user may not read recordings, and workers find them by the clock only");
+            tracing::warn!(%path, "the agent's user has no permission to read recordings, so workers can locate frames only by time");
         });
     }
     read.ok()
@@ -161,7 +167,7 @@ impl Folder {
         let own = own.map(|(name, _)| name);
         let mut found = self.files(path, read).of_run(own, run, number);
         found.sort_by_key(|(_, head)| head.number);
-        // Who makes a file from now on changes the folder's time.
+        // Once the timestamp granularity has passed, any new file will change the directory's modification time.
         let is_certain = self.changed.is_some_and(|(_, since)| now.saturating_duration_since(since) >= TICK);
         if let ([(_, only)], true) = (&found[..], is_certain)
             && only.number == number
@@ -192,12 +198,12 @@ impl<'a> Files<'a> {
         self.heads.get(name)
     }
 
-    /// How many of them began by then.
+    /// Returns the number of files that started at or before `time`.
     fn begun(&mut self, time: UnixMillis) -> usize {
         let (mut from, mut to) = (0, self.names.len());
         while from < to {
             let middle = from.midpoint(to);
-            // Of a damaged one the next says it.
+            // Use the next readable file in place of a corrupt one.
             let told = (middle..to).find_map(|at| Some((at, self.head(at)?.start)));
             match told {
                 Some((at, start)) if start <= time => from = at + 1,
@@ -229,14 +235,15 @@ impl<'a> Files<'a> {
         }
         found.sort_by_key(|head| (head.start, head.number));
         if let Selection::Between(from, _) = asked {
-            // The last that began before may go on until then.
+            // Keep the last segment that started before `from`, because it may extend past `from`.
             let begun = found.partition_point(|head| head.start <= from);
             found.drain(..begun.saturating_sub(1));
         }
         found
     }
 
-    /// From this number on, near the file that has it, or among the newest.
+    /// Returns the segments of `run` from `number` onwards. Searches near the file `own` if it is known, otherwise
+    /// among the newest files.
     fn of_run(&mut self, own: Option<OsString>, run: &str, number: u64) -> Vec<(OsString, Head)> {
         let all = self.names.len();
         let near = match own {

@@ -1,5 +1,5 @@
-//! The segment files of this node's recordings, read where MediaMTX writes them. Each says itself which run it belongs to and
-//! what place it has there, so neither its name nor a clock counts, and an empty or damaged file costs only itself.
+//! Serves this node's recordings directly from the segment files that MediaMTX writes. Each file records its run and
+//! its sequence number, so neither file names nor clocks matter, and an empty or corrupt file affects no others.
 
 use std::fs::File;
 use std::io;
@@ -20,26 +20,26 @@ use super::folders::{Folders, Selection};
 use super::{Recordings, UnderWay, mp4};
 use crate::budget::json;
 
-/// Read from the disk at a time.
+/// The number of bytes read from disk at a time.
 const PIECE: u64 = 256 << 10;
 
-/// From where on a run is read.
+/// A position within a run of segments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Position {
     pub run: String,
     pub segment: u64,
-    /// The byte of the file at which a fragment begins; 0 for the first.
+    /// The byte offset of a fragment within the file, or 0 for the first fragment.
     pub from: u64,
-    /// Not the frames themselves, but a list of them.
+    /// Whether to return the frame index instead of the media data.
     pub index: bool,
-    /// Of those around this time, by the clock of the node.
+    /// Restricts the index to frames near this time, by the node's clock.
     pub near: Option<UnixMillis>,
 }
 
-/// What a run has behind a place: the rest of that segment, or else the next one.
+/// The data after a position: the remainder of that segment, or else the next segment.
 #[derive(Debug)]
 struct Rest {
-    /// What a reader needs before the fragments.
+    /// The MP4 initialization data that must precede the fragments.
     head: Vec<u8>,
     file: File,
     from: u64,
@@ -47,7 +47,7 @@ struct Rest {
 }
 
 impl Recordings {
-    /// One folder for each path, as rendered configurations have it.
+    /// Returns the stream's directory. Rendered configurations record each path to its own directory.
     fn folder(&self, stream: &StreamName) -> Option<PathBuf> {
         self.settings.folder.as_ref().map(|folder| folder.join(stream.as_str()))
     }
@@ -65,7 +65,7 @@ impl Recordings {
         found.into_iter().map(told).collect()
     }
 
-    /// `None` when there is no such segment, nor a later one of its run.
+    /// Serves a segment. Returns `None` if neither this segment nor a later one of its run exists.
     pub(super) async fn own_segment(
         &self,
         stream: &StreamName,
@@ -109,7 +109,8 @@ fn index(folders: &Folders, folder: &Path, place: &Position) -> io::Result<Optio
 fn rest(folders: &Folders, folder: &Path, place: &Position) -> io::Result<Option<Rest>> {
     let (mut found, mut number) = (None, place.segment);
     loop {
-        // Sought before the segment's end is: MediaMTX begins the next one once it has ended this one.
+        // Look for later segments before finding the end of this one. MediaMTX finishes a segment before starting the
+        // next, so this order misses no data.
         let of_run = folders.of_run(folder, &place.run, number);
         let last = of_run.last().map_or(number, |(_, head)| head.number);
         for (path, of) in of_run {
@@ -130,7 +131,7 @@ fn rest(folders: &Folders, folder: &Path, place: &Position) -> io::Result<Option
     }
 }
 
-/// `None` for a file that is gone: MediaMTX deletes the oldest at any time.
+/// Maps "not found" to `None`, because MediaMTX may delete old files at any time.
 fn there<T>(opened: io::Result<T>) -> io::Result<Option<T>> {
     match opened {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

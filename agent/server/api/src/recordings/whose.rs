@@ -1,4 +1,4 @@
-//! Which nodes have recordings, and whose is meant by who names none.
+//! Finds the nodes that may have recordings of a stream, and chooses one for a request that does not name a node.
 
 use mtxfleet_wire::{
     Liveness, MemberView, NodeFacts, NodeId, RecordedSpan, RecordingsView, Role, StreamName, UnansweredNode, UnixMillis,
@@ -8,7 +8,7 @@ use super::{Wanted, rfc3339};
 use crate::Snapshot;
 use crate::error::ApiError;
 
-/// An ingestion node whose recordings can be asked for.
+/// Another ingestion node that can be queried for recordings.
 pub(super) struct Peer {
     pub(super) node: NodeId,
     pub(super) http: String,
@@ -25,28 +25,29 @@ pub(super) fn peers(snapshot: &Snapshot) -> Vec<Peer> {
     alive.map(peer).collect()
 }
 
-/// Ingestion nodes that died lately: what they recorded is there again when they are.
+/// Returns the ingestion nodes that are dead. Their recordings become available again if they come back.
 pub(super) fn dead(snapshot: &Snapshot) -> impl Iterator<Item = UnansweredNode> {
     let dead = others(snapshot).filter(|(member, _)| member.liveness == Liveness::Dead);
-    dead.map(|(member, _)| UnansweredNode { node: member.node.clone(), why: "it is dead".to_owned() })
+    dead.map(|(member, _)| UnansweredNode { node: member.node.clone(), why: "the node is down".to_owned() })
 }
 
-/// The ingestion nodes but for this one.
+/// Returns all ingestion nodes except this one.
 fn others(snapshot: &Snapshot) -> impl Iterator<Item = (&MemberView, &NodeFacts)> {
     let others = snapshot.fleet.members.iter().filter(|member| member.node != snapshot.node.node);
     let facts = others.filter_map(|member| Some((member, member.facts.as_ref()?)));
     facts.filter(|(_, facts)| facts.role == Role::Ingestion)
 }
 
-/// Who has it from its camera now.
+/// Returns the node that currently receives the stream from its camera.
 pub(super) fn owner(snapshot: &Snapshot, stream: &StreamName) -> Option<NodeId> {
     let owns =
         |streams: &[mtxfleet_wire::StreamReport]| streams.iter().any(|report| report.owned && report.name == *stream);
     snapshot.streams.iter().find(|(_, streams)| owns(streams)).map(|(node, _)| node.clone())
 }
 
-/// Who has this by the lists of all nodes, and since when: the run, or else the begin and most of what follows, or else what begins
-/// soonest.
+/// Chooses the node that has the requested range, and returns it with the start of its recording. For a segment, this
+/// is the node with that run. For a time, it is the node whose span covers the start and lasts longest, or else the one
+/// whose span starts soonest afterwards.
 pub(super) fn holder(listed: &RecordingsView, wanted: &Wanted) -> Option<(NodeId, UnixMillis)> {
     let start = match wanted {
         Wanted::Segment(place) => {
@@ -61,13 +62,13 @@ pub(super) fn holder(listed: &RecordingsView, wanted: &Wanted) -> Option<(NodeId
     longest.or_else(|| later.into_iter().min_by_key(|span| span.start)).map(|span| (span.node.clone(), span.start))
 }
 
-/// `None` for this node itself.
+/// Looks up the node named `wanted`. Returns `None` if it is this node.
 pub(super) fn source(snapshot: &Snapshot, wanted: &str) -> Result<Option<Peer>, ApiError> {
     if wanted == snapshot.node.node.as_str() {
         return Ok(None);
     }
     let peer = peers(snapshot).into_iter().find(|peer| peer.node.as_str() == wanted);
-    let unknown = || ApiError::not_found(format!("{wanted:?} is no ingestion node that is there"));
+    let unknown = || ApiError::not_found(format!("{wanted:?} is not a live ingestion node"));
     peer.map(Some).ok_or_else(unknown)
 }
 
@@ -83,7 +84,7 @@ mod tests {
             seconds,
         };
         let stream = StreamName::new("cam1").expect("valid");
-        // The camera went from `a` to `b` at 100 s, and both had it for a moment.
+        // The camera moved from `a` to `b` at 100 s, and both recorded it briefly.
         let spans = vec![span("a", 10, 92.0), span("b", 99, 50.0), span("c", 400, 5.0)];
         let listed = RecordingsView { stream, spans, segments: Vec::new(), clocks: Vec::new(), unanswered: Vec::new() };
         let expected = [(0, Some(("a", 10))), (50, Some(("a", 10))), (100, Some(("b", 99))), (300, Some(("c", 400)))];

@@ -1,4 +1,4 @@
-//! An agent that has just started asks others, over the same API, what they saw before.
+//! Tests that a newly started agent fetches availability history from other agents.
 
 use mtxfleet_node::health::availability::Record;
 use mtxfleet_state_dir::availability_file::AvailabilityFile;
@@ -9,24 +9,24 @@ use crate::backfill::from_others;
 
 #[tokio::test]
 async fn the_oldest_that_have_a_record_are_asked_for_it_and_no_more_than_needed() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let mut snapshot = full_snapshot();
     let mut agents = Vec::new();
     for started in 1..=6 {
         let dir = folder.path().join(started.to_string());
         let writer = Writer { node: node(), instance: None };
-        let mut file = AvailabilityFile::new(&StateDir::open(&dir, writer).expect("made"));
-        // The second has written none yet.
+        let mut file = AvailabilityFile::new(&StateDir::open(&dir, writer).expect("created"));
+        // The second agent has not saved its history yet.
         if started != 2 {
             let record = Record { version: 1, at: UnixMillis(started), kept: Vec::new() };
             file.flush(record, LIMIT).await;
         }
         let agent = api_with(HttpSettings { record: file.path, ..tokens() }, Limits::default()).await;
         let mut member = snapshot.node.clone();
-        // In no order.
+        // Give the nodes IDs that do not follow their start order.
         member.node = NodeId::new(format!("n{}", started * 5 % 7)).expect("valid");
-        let facts = member.facts.as_mut().expect("said");
-        // The third is of a release before there was such an address.
+        let facts = member.facts.as_mut().expect("the fixture has facts");
+        // The third agent simulates an older release without this endpoint.
         let address = if started == 3 { agent.url("/before") } else { agent.url("") };
         (facts.started, facts.http) = (UnixMillis(started), address);
         snapshot.fleet.members.push(member);
@@ -36,7 +36,7 @@ async fn the_oldest_that_have_a_record_are_asked_for_it_and_no_more_than_needed(
     let (_shown, snapshots) = watch::channel(Arc::new(snapshot));
     let (learned, mut records) = mpsc::channel(8);
     let asked = from_others(reqwest::Client::new(), snapshots, learned);
-    tokio::time::timeout(3 * LIMIT, asked).await.expect("in time");
+    tokio::time::timeout(3 * LIMIT, asked).await.expect("test timed out");
     let mut came = Vec::new();
     while let Some(record) = records.recv().await {
         came.push(record.at.0);

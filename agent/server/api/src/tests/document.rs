@@ -1,4 +1,5 @@
-//! The OpenAPI document against the router: what it says of an address is what that does, whatever is asked of it.
+//! Checks the OpenAPI document against the router. Random requests are generated from the document, and every response
+//! must match it.
 
 use std::collections::BTreeSet;
 
@@ -19,10 +20,10 @@ struct Document(Value);
 impl Document {
     fn resolved<'a>(&'a self, schema: &'a Value) -> &'a Value {
         let Some(name) = schema["$ref"].as_str() else { return schema };
-        self.0.pointer(name.trim_start_matches('#')).unwrap_or_else(|| panic!("{name} is not there"))
+        self.0.pointer(name.trim_start_matches('#')).unwrap_or_else(|| panic!("{name} does not exist"))
     }
 
-    /// JSON Schema 2020-12, as far as the document uses it.
+    /// Validates `value` against the subset of JSON Schema 2020-12 that the document uses.
     fn check(&self, value: &Value, schema: &Value) -> Result<(), String> {
         let Some(keywords) = schema.as_object() else {
             return if schema == &Value::Bool(true) { Ok(()) } else { Err(format!("{value} is not allowed")) };
@@ -83,16 +84,16 @@ impl Document {
                 "maxLength" => length.is_none_or(|length| Some(length) <= said.as_u64()),
                 "pattern" => value.as_str().is_none_or(|text| is_like(text, said.as_str().expect("text"))),
                 "description" | "title" | "default" | "format" => true,
-                other => panic!("this test does not know {other:?}"),
+                other => panic!("unsupported schema keyword {other:?}"),
             };
             if !fits {
-                return Err(format!("{value} does not fit {keyword} {said}"));
+                return Err(format!("{value} violates {keyword} {said}"));
             }
         }
         Ok(())
     }
 
-    /// Something that fits, more or less.
+    /// Generates a random value that approximately matches the schema.
     fn draw(&self, schema: &Value, dice: &mut Random) -> Value {
         let schema = self.resolved(schema);
         for either in ["oneOf", "anyOf", "enum"] {
@@ -127,17 +128,17 @@ impl Document {
                 }
                 Value::Object(drawn)
             }
-            other => panic!("nothing can be drawn of {other:?}: {schema}"),
+            other => panic!("cannot generate a value of type {other:?}: {schema}"),
         }
     }
 
-    /// The same with something else in the place of a part of it.
+    /// Randomly replaces, removes or adds a part of `value`.
     fn damage(value: &mut Value, dice: &mut Random) {
         let odd = [json!(null), json!(-1), json!([]), json!("?"), json!({ "x": 1 }), json!(true)];
         let fields = value.as_object().map_or(0, serde_json::Map::len);
         match (value, dice.below(fields as u64 + 2) as usize) {
             (Value::Object(map), at) if at < fields => {
-                let name = map.keys().nth(at).expect("there").clone();
+                let name = map.keys().nth(at).expect("present").clone();
                 match dice.one_in(2) {
                     true => drop(map.remove(&name)),
                     false => drop(map.insert(name, one_of(&odd, dice).clone())),
@@ -170,7 +171,7 @@ fn one_of<'a>(values: &'a [Value], dice: &mut Random) -> &'a Value {
     &values[dice.below(values.len() as u64) as usize]
 }
 
-/// A node that answers whatever it is ordered, and now and then refuses.
+/// A mock event loop that replies to every command and refuses every other one.
 async fn node_that_answers(mut orders: mpsc::Receiver<HttpRequest>) {
     let mut refuses = false;
     while let Some(order) = orders.recv().await {
@@ -218,7 +219,7 @@ async fn reader_that_answers(mut orders: mpsc::Receiver<ReloadOrder>) {
     }
 }
 
-/// What is sent, and whether it is as the document wants it.
+/// A generated request, and whether it is valid according to the document.
 struct Asked {
     request: Request<Body>,
     body: String,
@@ -262,7 +263,7 @@ fn ask(document: &Document, path: &str, method: &str, said: &Value, dice: &mut R
     Asked { request: request.body(Body::from(body.clone())).expect("a request"), body, shows_login, is_good }
 }
 
-/// Every address once, with whatever the dice give.
+/// Sends one random request to every operation.
 async fn try_all(document: &Document, seed: u64) -> Result<(), TestCaseError> {
     let drain = seed.is_multiple_of(2).then(drain_view);
     let (_snapshot, shown) = watch::channel(Arc::new(Snapshot { drain, ..full_snapshot() }));
@@ -276,12 +277,12 @@ async fn try_all(document: &Document, seed: u64) -> Result<(), TestCaseError> {
             let Asked { request, body, shows_login, is_good } = ask(document, path, method, said, &mut dice);
             let address = request.uri().path().to_owned();
             let asked = format!("{method} {} with {body:?}", request.uri());
-            let response = router.call(request).await.expect("an answer");
+            let response = router.call(request).await.expect("a response");
             let status = response.status().as_u16();
             let described = &said["responses"][response.status().as_str()];
             prop_assert!(described.is_object(), "{asked}: {status} is not described");
             prop_assert_eq!(status == 401, !shows_login, "{}: {}", asked, status);
-            // What a recording is asked by goes together in ways that no list of parameters says.
+            // The playback parameters depend on each other in ways that OpenAPI cannot express.
             if shows_login && !path.starts_with("/v1/playback") {
                 prop_assert_eq!(status == 400, !is_good, "{}: {}", asked, status);
             }
@@ -324,7 +325,8 @@ fn streams_are_named_in_addresses_as_the_document_says() {
     });
 }
 
-/// The router asks for what an address is declared to need, and the document says the same: neither notices one that is forgotten.
+/// The router and the document come from the same declaration, so comparing them cannot detect a forgotten `needs`.
+/// This test lists the public routes explicitly.
 #[test]
 fn without_a_login_nothing_is_changed_and_only_these_are_shown() {
     let shown = "availability availability/record decisions drain events fleet health node openapi.json orchestrators \
@@ -332,7 +334,7 @@ fn without_a_login_nothing_is_changed_and_only_these_are_shown() {
     for open in routes::api().operations.iter().filter(|operation| operation.needs.is_none()) {
         assert_eq!(open.method, "GET", "{}", open.path);
         let is_listed = open.path.strip_prefix("/v1/").is_none_or(|path| shown.split(' ').any(|of| of == path));
-        assert!(is_listed, "{} is open", open.path);
+        assert!(is_listed, "{} requires no credentials", open.path);
     }
 }
 
@@ -348,7 +350,7 @@ fn the_document_has_every_address() {
         assert!(said["summary"].as_str().is_some_and(|text| text.ends_with('.')), "{path}: {said}");
         assert!(ids.insert(said["operationId"].as_str().expect("an id").to_owned()), "{path}: {said}");
     }
-    // Every reference leads somewhere.
+    // Every `$ref` must resolve.
     let mut waiting = vec![&document.0];
     while let Some(value) = waiting.pop() {
         document.resolved(value);
@@ -357,11 +359,12 @@ fn the_document_has_every_address() {
     }
 }
 
-/// A description is a part of every declaration, so only a second way to the router could leave one out.
+/// Every route declared through `Routes` is documented, so a route could be undocumented only if it bypassed that
+/// builder.
 #[test]
 fn addresses_are_declared_in_one_way_only() {
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    for entry in std::fs::read_dir(folder).expect("there") {
+    for entry in std::fs::read_dir(folder).expect("present") {
         let path = entry.expect("readable").path();
         let is_source = path.extension().is_some_and(|kind| kind == "rs") && !path.ends_with("tests.rs");
         let text = if is_source { std::fs::read_to_string(&path).expect("text") } else { String::new() };
@@ -377,7 +380,7 @@ async fn what_no_handler_sees_is_a_problem_too() {
         (reqwest::Method::PUT, "/v1/drain", 405),
         (reqwest::Method::GET, "/v1/recordings/%FF", 400),
     ] {
-        let response = api.client.request(method, api.url(path)).send().await.expect("an answer");
+        let response = api.client.request(method, api.url(path)).send().await.expect("a response");
         assert_eq!(response.status().as_u16(), wanted, "{path}");
         assert_eq!(response.headers()["content-type"], "application/problem+json");
         assert_eq!(response.headers().contains_key("allow"), wanted == 405);

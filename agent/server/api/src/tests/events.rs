@@ -1,4 +1,4 @@
-//! What worker processes are told by `/v1/events`.
+//! Tests of the events that worker processes receive from `/v1/events`.
 
 use mtxfleet_node::verdict::kinds;
 use mtxfleet_wire::{DrainNotice, LegNotice, MoveOrder, MoveReason};
@@ -40,7 +40,7 @@ async fn a_worker_process_hears_of_its_own_legs_and_of_who_drains() {
     api.feed.publish(&notice(4, &["w3"]));
     let ask = async |workers: &str| {
         let request = api.client.get(api.url(&format!("/v1/events?workers={workers}")));
-        request.header("last-event-id", "of another agent").send().await.expect("an answer")
+        request.header("last-event-id", "of another agent").send().await.expect("a response")
     };
     assert_eq!(ids(ask("w1,w2").await, 3).await, ["e0", "e3", "e4"]);
     assert_eq!(ids(ask("w1").await, 2).await, ["e0", "e4"]);
@@ -57,8 +57,8 @@ async fn of_the_past_a_worker_process_hears_the_last_minute() {
     tokio::time::advance(Duration::from_secs(61)).await;
     feed.publish(&notice(1, &["w1"]));
     let listener = Listener { workers: Some([leg("w1").worker].into()), ..here(Replay::Last(256)) };
-    let told = Box::pin(feed.subscribe(listener).expect("a place")).skip(1).next().await;
-    let told = told.expect("goes on").expect("no error");
+    let told = Box::pin(feed.subscribe(listener).expect("a client slot")).skip(1).next().await;
+    let told = told.expect("the stream continues").expect("no error");
     assert!(told.starts_with(b"id: e1\n"), "{told:?}");
 }
 
@@ -67,9 +67,9 @@ async fn an_agent_that_hears_no_other_node_leaves_its_workers_to_others() {
     let mut snapshot = full_snapshot();
     let (shown, shows) = watch::channel(Arc::new(snapshot.clone()));
     let ends = async || tokio::time::timeout(Duration::from_secs(60), hears_nobody(shows.clone())).await;
-    assert!(ends().await.is_err(), "it hears others, or there are none");
+    assert!(ends().await.is_err(), "the stream should stay open while the agent is not isolated");
     let finding = kinds::HEARS_NOBODY.found(&snapshot.node.node, "");
-    snapshot.node.load.as_mut().expect("it says one").findings.push(finding);
+    snapshot.node.load.as_mut().expect("the fixture has a load report").findings.push(finding);
     shown.send_replace(Arc::new(snapshot));
     assert!(ends().await.is_ok());
 }
@@ -82,7 +82,7 @@ async fn a_worker_is_told_of_its_own_drain_though_a_larger_one_came_after_it() {
         feed.publish(&order(number, &["w2"]));
     }
     let listener = Listener { workers: Some([leg("w1").worker].into()), ..here(Replay::Last(64)) };
-    let told = Box::pin(feed.subscribe(listener).expect("a place")).skip(1).next().await;
-    let told = told.expect("goes on").expect("no error");
+    let told = Box::pin(feed.subscribe(listener).expect("a client slot")).skip(1).next().await;
+    let told = told.expect("the stream continues").expect("no error");
     assert!(told.starts_with(b"id: e0\n"), "{told:?}");
 }

@@ -1,4 +1,4 @@
-//! Who is let in, and how often somebody may guess.
+//! Tests of authentication, token rotation and the throttling of password guesses.
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use base64::Engine as _;
@@ -28,7 +28,7 @@ async fn from_one_address_a_few_wrong_logins_are_tried_and_the_next_waits() {
     for _ in 0..4 {
         assert_eq!(ask("10.0.0.1", "guessed").await, (false, 0));
     }
-    assert_eq!(ask("10.0.0.2", "anna's").await, (true, 0), "others wait for nothing");
+    assert_eq!(ask("10.0.0.2", "anna's").await, (true, 0), "other addresses should not be throttled");
     assert_eq!(ask("10.0.0.1", "guessed").await, (false, 2));
 }
 
@@ -54,9 +54,9 @@ async fn in_a_strict_fleet_a_workers_token_opens_what_its_login_may_watch() {
     assert!(!opens("cam1", "10.0.0.1", &[("mtxfleet-login", &wrong)]).await && !opens("cam1", "10.0.0.1", &[]).await);
     let elsewhere = [("x-forwarded-for", "10.9.0.1")];
     assert!(opens("cam2", "10.9.0.1", &[]).await && opens("cam2", "10.0.0.3", &elsewhere).await);
-    assert!(!opens("cam2", "10.0.0.1", &elsewhere).await, "only a balancer is believed");
+    assert!(!opens("cam2", "10.0.0.1", &elsewhere).await, "X-Forwarded-For is trusted only from balancers");
     auth.replace_tokens(lenient);
-    assert!(opens("cam2", "10.0.0.1", &[]).await, "as in fleets of releases before");
+    assert!(opens("cam2", "10.0.0.1", &[]).await, "without strict mode, the token alone is enough");
 }
 
 #[test]
@@ -68,12 +68,13 @@ fn two_tokens_are_good_at_once_until_the_old_one_is_taken_away() {
     assert!(!opens("old") && opens("new"));
 }
 
-/// The steps of `docs/security.md`, taken node by node: neighbours are one step apart at most.
+/// Follows the key rotation steps in `docs/security.md`. They are applied node by node, so any two nodes are at most
+/// one step apart.
 #[tokio::test]
 async fn agents_know_each_other_at_each_step_of_replacing_the_cluster_key() {
     install_crypto();
     let [old, new] = [[0x0f; 32], [0x1e; 32]].map(ClusterKey::new);
-    // The key, and the other one that is good.
+    // Each step has an active key and, optionally, a second accepted key.
     let clusters = [(old, None), (old, Some(new)), (new, Some(old)), (new, None)];
     for steps in clusters.windows(2) {
         for (here, there) in [(&steps[0], &steps[1]), (&steps[1], &steps[0])] {
@@ -84,7 +85,7 @@ async fn agents_know_each_other_at_each_step_of_replacing_the_cluster_key() {
 
             let members = good().map(|key| key.fleet_credentials()).collect();
             let nobody_else = Access { users: Vec::new(), ..Access::of_everybody() };
-            let doorman = Doorman::new(Some(&nobody_else), members).expect("made");
+            let doorman = Doorman::new(Some(&nobody_else), members).expect("created");
             let Credentials { user, password } = there.0.fleet_credentials();
             let reads = Question { action: "read".to_owned(), user, password, ..Question::default() };
             assert!(doorman.allows(&reads).await);

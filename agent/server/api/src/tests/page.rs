@@ -1,4 +1,4 @@
-//! The status page as a browser gets it.
+//! Tests of the status page's static files.
 
 use mtxfleet_wire::Phase;
 
@@ -11,14 +11,14 @@ async fn the_page_is_served_whole_and_lets_nothing_in_from_elsewhere() {
     assert_eq!(status, 200);
     let named = html.split(['"', '\'']).filter(|word| word.starts_with("page."));
     let named: Vec<&str> = named.collect();
-    assert_eq!(named, ["page.css", "page.js"], "all that it needs is beside it");
+    assert_eq!(named, ["page.css", "page.js"], "the page should load only local files");
     for path in named.into_iter().map(|file| format!("/{file}")).chain(["/".to_owned()]) {
-        let response = api.client.get(api.url(&path)).timeout(LIMIT).send().await.expect("an answer");
+        let response = api.client.get(api.url(&path)).timeout(LIMIT).send().await.expect("a response");
         assert_eq!(response.status(), 200, "{path}");
         let policy = response.headers().get("content-security-policy").expect("a policy").to_str().expect("text");
         assert!(policy.contains("default-src 'none'") && !policy.contains("unsafe"), "{path}: {policy}");
         let text = response.text().await.expect("a body");
-        assert!(!text.contains("http://") && !text.contains("https://"), "{path} names another place");
+        assert!(!text.contains("http://") && !text.contains("https://"), "{path} references an external URL");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Recordings through the agents, with a playback server of our own behind them.
+//! Tests of the recordings routes, with a mock playback server behind the agents.
 
 use axum::Router;
 use axum::body::Body;
@@ -15,7 +15,7 @@ mod archived;
 
 const MP4: &[u8] = b"some recording";
 
-/// As MediaMTX's: `GET /list` and `GET /get`, for the fleet's user only.
+/// Starts a mock of MediaMTX's playback server. It serves `GET /list` and `GET /get` to the fleet's user only.
 async fn playback_server() -> url::Url {
     let authorised =
         |headers: &HeaderMap| headers.get("authorization").is_some_and(|value| value == "Basic ZmxlZXQ6c2VjcmV0");
@@ -38,11 +38,11 @@ async fn playback_server() -> url::Url {
             "site/cam1" if query["start"] == "2026-11-23T15:22:34Z" && query["duration"] == "2.5" => {
                 (StatusCode::OK, MP4.to_vec())
             }
-            // It begins where the recording does.
+            // This stream is served for any start time.
             "site/cam3" => (StatusCode::OK, MP4.to_vec()),
             "broken" => (StatusCode::INTERNAL_SERVER_ERROR, Vec::new()),
             "never" => (StatusCode::BAD_REQUEST, br#"{"error":"lstat /r/never: no such file or directory"}"#.to_vec()),
-            // Taken slowly.
+            // This response never completes, so it keeps its playback slot.
             "long" => return Response::new(Body::from_stream(futures::stream::pending::<std::io::Result<Vec<u8>>>())),
             _ => (StatusCode::NOT_FOUND, Vec::new()),
         }
@@ -55,14 +55,14 @@ async fn playback_server() -> url::Url {
     url.parse().expect("a URL")
 }
 
-/// An ingestion node's agent, and a distribution node's that knows it; with a third node that is not there, and one that
-/// is dead.
+/// Starts an ingestion agent and a distribution agent. The distribution agent also knows of one unreachable node and
+/// one dead node.
 async fn two_agents() -> (Api, Api) {
     let mut with_server = tokens();
     with_server.playback.server = Some(playback_server().await);
     let ingestion = api_with(with_server, Limits::default()).await;
     let without = tokens();
-    // It knows no worker's token: what it shows is an agent's.
+    // This agent has no worker token, so it must authenticate with the agent token.
     without.playback.agent_login.before.send_replace(None);
     let distribution = api_with(without, Limits::default()).await;
     let mut snapshot = full_snapshot();
@@ -89,7 +89,7 @@ async fn got(api: &Api, path: &str, token: Option<&str>) -> (u16, Vec<u8>) {
     if let Some(token) = token {
         request = request.bearer_auth(token);
     }
-    let response = request.send().await.expect("an answer");
+    let response = request.send().await.expect("a response");
     (response.status().as_u16(), response.bytes().await.expect("a body").to_vec())
 }
 
@@ -104,14 +104,14 @@ async fn any_agent_lists_and_gives_the_recordings_of_the_ingestion_nodes() {
         let [span] = &view.spans[..] else { panic!("{view:?}") };
         assert_eq!((span.node.as_str(), span.start, span.seconds), ("i1", UnixMillis(1_795_447_353_818), 12.5));
         assert_eq!(got(api, wanted, Some("worker")).await, (200, MP4.to_vec()));
-        // Nobody owns the stream now, and whoever had it then is found all the same.
+        // The stream has no current owner, but the node that recorded it is still found.
         let of_anybody = wanted.trim_end_matches("&node=i1");
         assert_eq!(got(api, of_anybody, Some("worker")).await, (200, MP4.to_vec()));
     }
     let (_, body) = got(&distribution, "/v1/recordings/site/cam1", Some("secret")).await;
     let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
     let unanswered: Vec<&str> = view.unanswered.iter().map(|node| node.node.as_str()).collect();
-    assert_eq!(unanswered, ["i2", "i4"], "nodes that are not there, and dead ones, are named: {view:?}");
+    assert_eq!(unanswered, ["i2", "i4"], "unreachable and dead nodes should be listed: {view:?}");
 }
 
 #[tokio::test]
@@ -133,7 +133,7 @@ async fn only_an_agent_of_before_is_shown_a_workers_token() {
     before.keys.agents.clear();
     before.playback.server = Some(playback_server().await);
     let before = api_with(before, Limits::default()).await;
-    // The same fleet, seen by one that has a worker's token, and whose only colleague takes no other.
+    // This agent has a worker token. Its only peer is an older agent, which accepts no agent token.
     let seen = api_with(tokens(), Limits::default()).await;
     for (knows_agents, spans) in [(false, 1), (true, 0)] {
         let mut snapshot = (**distribution.snapshot.borrow()).clone();
@@ -156,18 +156,18 @@ async fn a_user_plays_what_it_may_and_a_browser_is_asked_for_a_login() {
     settings.playback.server = Some(playback_server().await);
     let api = api_with(settings, Limits::default()).await;
     let ask = async |path: &str, password: &str| {
-        api.client.get(api.url(path)).basic_auth("anna", Some(password)).send().await.expect("an answer")
+        api.client.get(api.url(path)).basic_auth("anna", Some(password)).send().await.expect("a response")
     };
     assert_eq!(ask("/v1/recordings/site/cam1", "anna's").await.status().as_u16(), 200);
     assert_eq!(ask("/v1/recordings/other", "anna's").await.status().as_u16(), 401);
-    // As a client may write it that resolves nothing by itself.
+    // Send a raw request, because an HTTP client would normalize the `..` away.
     let mut raw = TcpStream::connect(api.server.address()).await.expect("connects");
     let login = "Authorization: Basic YW5uYTphbm5hJ3M=";
     let request =
         format!("GET /v1/recordings/site/%2e%2e/other HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{login}\r\n\r\n");
     raw.write_all(request.as_bytes()).await.expect("sent");
     let mut answer = String::new();
-    tokio::time::timeout(LIMIT, raw.read_to_string(&mut answer)).await.expect("in time").expect("an answer");
+    tokio::time::timeout(LIMIT, raw.read_to_string(&mut answer)).await.expect("test timed out").expect("a response");
     assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
     let refused = ask("/v1/recordings/site/cam1", "wrong").await;
     let offered: Vec<&[u8]> = refused.headers().get_all("www-authenticate").iter().map(AsRef::as_ref).collect();
@@ -207,11 +207,11 @@ async fn what_cannot_be_had_is_an_error_that_says_so() {
     }
     let (_, body) = got(&ingestion, "/v1/recordings/never", Some("worker")).await;
     let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
-    assert_eq!((view.spans.len(), view.unanswered.len()), (0, 0), "it never had the stream: {view:?}");
+    assert_eq!((view.spans.len(), view.unanswered.len()), (0, 0), "a stream that was never recorded is not an error: {view:?}");
     for stream in ["broken", "odd", "refused"] {
         let (_, body) = got(&ingestion, &format!("/v1/recordings/{stream}"), Some("worker")).await;
         let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
-        assert_eq!((view.spans.len(), view.unanswered.len()), (0, 1), "silence is not taken for nothing: {view:?}");
+        assert_eq!((view.spans.len(), view.unanswered.len()), (0, 1), "a failed list must not look like an empty one: {view:?}");
     }
 }
 
@@ -219,8 +219,8 @@ async fn what_cannot_be_had_is_an_error_that_says_so() {
 async fn who_comes_while_as_many_recordings_as_may_be_are_handed_out_is_told_when_to_come_again() {
     let (ingestion, distribution) = two_agents().await;
     let wanted = "/v1/playback/long?start=2026-11-23T15:22:34Z&duration=2&node=i1";
-    let ask = async |api: &Api| api.client.get(api.url(wanted)).bearer_auth("worker").send().await.expect("an answer");
-    // All at once: each is given up after 10 s without a byte.
+    let ask = async |api: &Api| api.client.get(api.url(wanted)).bearer_auth("worker").send().await.expect("a response");
+    // Open them concurrently, because each is aborted after 10 s without data.
     let under_way = (0..crate::recordings::AT_A_TIME).map(|_| ask(&ingestion));
     let under_way = futures::future::join_all(under_way).await;
     for api in [&ingestion, &distribution] {
@@ -231,11 +231,11 @@ async fn who_comes_while_as_many_recordings_as_may_be_are_handed_out_is_told_whe
     assert!(under_way.iter().all(|answer| answer.status() == 200));
 }
 
-/// A file of a recording as MediaMTX writes it: two fragments of 25 frames.
+/// Builds a segment file in MediaMTX's format, with two fragments of 25 frames each.
 pub(super) fn segment(number: u64, begin: i64) -> Vec<u8> {
     const FILE: &[u8] = include_bytes!("../../../../ai-client/tests/data/two-seconds.mp4");
     let boxed = |kind: &[u8], body: &[u8]| [&(body.len() as u32 + 8).to_be_bytes()[..], kind, body].concat();
-    let at = FILE.windows(4).position(|bytes| bytes == b"moov").expect("it has one") - 4;
+    let at = FILE.windows(4).position(|bytes| bytes == b"moov").expect("the file has a moov box") - 4;
     let end = at + u32::from_be_bytes(*FILE[at..].first_chunk().expect("a size")) as usize;
     let numbers =
         [&[0; 4][..], &[7; 16], &number.to_be_bytes(), &[0; 8], &(begin * 1_000_000_000).to_be_bytes()].concat();
@@ -245,11 +245,11 @@ pub(super) fn segment(number: u64, begin: i64) -> Vec<u8> {
 
 #[tokio::test]
 async fn files_of_a_recording_are_read_in_order_whatever_their_names_and_broken_ones_cost_only_themselves() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let of_path = folder.path().join("site/cam1");
-    std::fs::create_dir_all(&of_path).expect("a folder");
+    std::fs::create_dir_all(&of_path).expect("create a temporary directory");
     let files = [
-        // Where an hour comes twice, the later one has the earlier name.
+        // When clocks are set back, a later file gets an earlier name.
         ("2026-10-25_02-59-30-000000.mp4", segment(0, 1_000)),
         ("2026-10-25_02-00-00-000000.mp4", segment(1, 1_002)[..6_500].to_vec()),
         ("2026-10-25_02-00-01-000000.mp4", Vec::new()),
@@ -267,7 +267,8 @@ async fn files_of_a_recording_are_read_in_order_whatever_their_names_and_broken_
     let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
     let numbers: Vec<u64> = view.segments.iter().map(|segment| segment.number).collect();
     assert_eq!((numbers, view.unanswered.len()), (vec![0, 1, 3], 0), "{view:?}");
-    // Who gives times gets what may hold them. A worker says how long ago, too, and then nobody's clock counts.
+    // A time range selects the segments that may overlap it. With `ago`, which workers send, the absolute time is
+    // ignored.
     let start = "start=1970-01-01T00:16:45Z";
     for (query, expected) in [(start, &[1, 3][..]), (&format!("{start}&ago=60"), &[0, 1, 3])] {
         let (_, body) = got(&api, &format!("/v1/recordings/site/cam1?{query}"), Some("worker")).await;
@@ -283,8 +284,8 @@ async fn files_of_a_recording_are_read_in_order_whatever_their_names_and_broken_
     };
     let (status, first) = read(0, 0).await;
     assert_eq!(status, 200);
-    assert!(files[0].1.starts_with(&first) && first.len() > files[0].1.len() / 2, "up to the last whole fragment");
-    // Behind its end comes the next one that has anything, with a description of its own.
+    assert!(files[0].1.starts_with(&first) && first.len() > files[0].1.len() / 2, "the data should extend to the last complete fragment");
+    // Reading past the end returns the next non-empty segment, with its own initialization data.
     let (_, next) = read(0, first.len()).await;
     let whole = next.len();
     assert!(whole > 0 && (files[1].1.starts_with(&next) || files[4].1.starts_with(&next)), "{whole} bytes");

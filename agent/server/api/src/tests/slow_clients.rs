@@ -1,4 +1,4 @@
-//! What clients that take their time cost the agent.
+//! Tests of how much memory slow clients cost the agent.
 
 use axum::Router;
 use axum::routing::get;
@@ -10,29 +10,29 @@ use crate::feed::REPLAYED;
 
 const CLIENTS: usize = 24;
 
-/// More than the kernel takes for a client that does not read.
+/// Larger than the kernel's socket buffers for a client that does not read.
 const LONG: usize = 8 << 20;
 
 #[test]
-fn clients_that_hold_an_answer_hold_the_same_one() {
-    alone(module_path!(), "clients_that_hold_an_answer_hold_the_same_one", hold_answers());
+fn slow_clients_share_one_response_body() {
+    alone(module_path!(), "slow_clients_share_one_response_body", hold_answers());
 }
 
 #[test]
-fn as_many_clients_as_may_come_wait_for_the_same_events() {
-    alone(module_path!(), "as_many_clients_as_may_come_wait_for_the_same_events", fall_behind());
+fn lagging_event_clients_share_the_queued_events() {
+    alone(module_path!(), "lagging_event_clients_share_the_queued_events", fall_behind());
 }
 
 #[test]
-fn bodies_without_an_end_are_not_kept() {
-    alone(module_path!(), "bodies_without_an_end_are_not_kept", send_bodies());
+fn oversized_request_bodies_are_not_buffered() {
+    alone(module_path!(), "oversized_request_bodies_are_not_buffered", send_bodies());
 }
 
 async fn hold_answers() {
     let api = api().await;
     let (mut snapshot, long) = (full_snapshot(), || "x".repeat(LONG));
     snapshot.health.summary = long();
-    snapshot.node.load.as_mut().expect("there").notes = vec![long()];
+    snapshot.node.load.as_mut().expect("present").notes = vec![long()];
     snapshot.orchestrators[0].why = long();
     Arc::make_mut(&mut snapshot.availability).lines[0].of = mtxfleet_wire::Subject::Stream(long());
     api.snapshot.send_replace(Arc::new(snapshot));
@@ -43,15 +43,15 @@ async fn hold_answers() {
         let mut client = TcpStream::connect(api.server.address()).await.expect("connects");
         client.write_all(format!("GET /v1/{route} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes()).await.expect("sent");
         let mut begins = [0; 12];
-        client.read_exact(&mut begins).await.expect("answered");
+        client.read_exact(&mut begins).await.expect("a response");
         assert_eq!(&begins, b"HTTP/1.1 200");
         clients.push(client);
     }
     let taken = most_memory() - before;
-    assert!(taken < CLIENTS * LONG / 2, "{CLIENTS} clients took {taken} bytes for four answers of {LONG}");
+    assert!(taken < CLIENTS * LONG / 2, "{CLIENTS} clients used {taken} bytes for four responses of {LONG} bytes");
 }
 
-/// MediaMTX's list of a recording with so many holes.
+/// Starts a mock playback server whose list has the given number of spans.
 async fn recorded(spans: usize) -> url::Url {
     let list = format!("[{}]", vec![r#"{"start":"2026-11-23T15:22:33Z","duration":1}"#; spans].join(","));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -63,13 +63,13 @@ async fn recorded(spans: usize) -> url::Url {
 
 #[tokio::test]
 async fn every_long_answer_takes_room_from_the_others() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let (record, of_path) = (folder.path().join("record.json"), folder.path().join("cam1"));
     std::fs::write(&record, vec![b'x'; 100_000]).expect("written");
-    std::fs::create_dir(&of_path).expect("made");
+    std::fs::create_dir(&of_path).expect("created");
     let file = segment(0, 1_000);
-    let box_at = |kind: &[u8]| file.windows(4).position(|bytes| bytes == kind).expect("it has one") - 4;
-    // Its two seconds, forty times.
+    let box_at = |kind: &[u8]| file.windows(4).position(|bytes| bytes == kind).expect("the file has this box") - 4;
+    // Repeat the file's two seconds forty times.
     let (begin, end) = (box_at(b"moof"), box_at(b"mfra"));
     let long = [&file[..begin], &file[begin..end].repeat(40)].concat();
     std::fs::write(of_path.join("2026-11-23_15-22-33-000000.mp4"), long).expect("written");
@@ -83,14 +83,14 @@ async fn every_long_answer_takes_room_from_the_others() {
         let mut snapshot = full_snapshot();
         snapshot.health.summary = "x".repeat(100_000);
         api.snapshot.send_replace(Arc::new(snapshot));
-        assert_eq!(api.get("/v1/health").await.0, 200, "one alone may be as long as it is");
+        assert_eq!(api.get("/v1/health").await.0, 200, "a single response may exceed the budget");
         for route in [
             "/page.json",
             "/v1/availability/record",
             "/v1/recordings/cam1?start=1971-01-01T00:00:00Z",
             &format!("/v1/playback/cam1?here=true&run={run}&segment=0&index=true"),
         ] {
-            let answer = api.client.get(api.url(route)).bearer_auth("worker").send().await.expect("an answer");
+            let answer = api.client.get(api.url(route)).bearer_auth("worker").send().await.expect("a response");
             let (status, length) = (answer.status().as_u16(), answer.bytes().await.expect("a body").len());
             assert_eq!(status, expected, "{route}");
             assert!(expected != 200 || length > 64 * 1024, "{route}: {length} bytes");
@@ -106,12 +106,12 @@ async fn send_bodies() {
         let head =
             "POST /v1/drain HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer secret\r\nTransfer-Encoding: chunked\r\n\r\n";
         client.write_all(format!("{head}{:x}\r\n", 2 * LONG).as_bytes()).await.expect("sent");
-        // It is closed before all is written.
-        let _ = tokio::time::timeout(3 * LIMIT, client.write_all(&endless)).await.expect("in time");
+        // The server closes the connection before the whole body is written.
+        let _ = tokio::time::timeout(3 * LIMIT, client.write_all(&endless)).await.expect("test timed out");
     }
     let taken = most_memory() - before;
     assert!(taken < CLIENTS * LONG / 8, "{CLIENTS} bodies took {taken} bytes");
-    assert!(api.requests.try_recv().is_err(), "an order without an end came through");
+    assert!(api.requests.try_recv().is_err(), "an incomplete command reached the event loop");
 }
 
 async fn fall_behind() {
@@ -124,7 +124,7 @@ async fn fall_behind() {
     let mut clients = Vec::new();
     while let Some(client) = feed.subscribe(here(Replay::Last(REPLAYED))) {
         let mut client = Box::pin(client);
-        // The first is a greeting.
+        // The first item is the opening comment.
         assert!(client.next().await.is_some() && client.next().await.is_some());
         clients.push(client);
     }

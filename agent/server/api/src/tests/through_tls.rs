@@ -1,4 +1,4 @@
-//! Through TLS, with a certificate that is renewed.
+//! Tests of the API over TLS, including certificate renewal.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,10 +8,10 @@ use mtxfleet_test_support::real_server::{find, wait_for};
 
 use super::*;
 
-/// Makes a certificate and its key, and gives its fingerprint.
+/// Generates a certificate and its key, and returns the certificate's fingerprint.
 fn renew(folder: &Path) -> String {
     let openssl = |command: &str| {
-        let output = Command::new("openssl").args(command.split(' ')).current_dir(folder).output().expect("it runs");
+        let output = Command::new("openssl").args(command.split(' ')).current_dir(folder).output().expect("run the command");
         assert!(output.status.success(), "openssl {command}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("text")
     };
@@ -36,9 +36,9 @@ async fn the_plain_port_shows_the_fleets_certificate_to_who_begins_with_tls() {
     let settings = tokens();
     let fingerprint = settings.identity.fingerprint();
     let api = api_with(settings, Limits::default()).await;
-    assert!(get(api.server.address(), &fingerprint).await.expect("answered").starts_with("HTTP/1.1 200"));
+    assert!(get(api.server.address(), &fingerprint).await.expect("a response").starts_with("HTTP/1.1 200"));
     assert!(
-        reqwest::get(format!("http://{}/livez", api.server.address())).await.expect("answered").status().is_success()
+        reqwest::get(format!("http://{}/livez", api.server.address())).await.expect("a response").status().is_success()
     );
 }
 
@@ -47,16 +47,16 @@ async fn the_api_is_served_through_tls_and_a_renewed_certificate_is_shown_withou
     if find("openssl", "the HTTP API through TLS").is_none() {
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let first = renew(folder.path());
     let [certificate, key] = ["tls.crt", "tls.key"].map(|name| folder.path().join(name));
     let tls = Some((([127, 0, 0, 1], 0).into(), CertificateFiles { certificate: certificate.clone(), key }));
     let api = api_with(HttpSettings { tls, ..tokens() }, Limits::default()).await;
     let address = api.server.tls_address().expect("it listens");
-    assert!(get(address, &first).await.expect("answered").starts_with("HTTP/1.1 200"));
+    assert!(get(address, &first).await.expect("a response").starts_with("HTTP/1.1 200"));
 
     std::fs::write(&certificate, "half of a renewal").expect("written");
-    assert!(get(address, &first).await.is_ok(), "the old one goes on");
+    assert!(get(address, &first).await.is_ok(), "the previous certificate should still be served");
     let second = renew(folder.path());
     wait_for("the new certificate", async || get(address, &second).await.is_ok()).await;
     assert!(get(address, &first).await.is_err());

@@ -1,4 +1,4 @@
-//! What workers wrote themselves, on a real Redis.
+//! Tests of reading worker records from a real Redis.
 
 use mtxfleet_registry::{Registry, RegistrySettings};
 use mtxfleet_test_support::redis::TestRedis;
@@ -22,7 +22,7 @@ fn record(worker: &str, stream: &str) -> WorkerRecord {
     }
 }
 
-/// All at once.
+/// Writes all records in one pipeline.
 async fn write(connection: &mut MultiplexedConnection, key: &str, records: &[WorkerRecord]) {
     let mut pipeline = redis::pipe();
     for record in records {
@@ -32,7 +32,7 @@ async fn write(connection: &mut MultiplexedConnection, key: &str, records: &[Wor
     pipeline.query_async::<()>(connection).await.expect("HSET");
 }
 
-/// Until it is asked anew and answers so.
+/// Polls until the result of a read satisfies `condition`.
 async fn until(workers: &WorkerRecords, what: &str, is_so: impl Fn(&Result<Arc<FoundWorkers>, String>) -> bool) {
     for _ in 0..200 {
         if is_so(&workers.read().await) {
@@ -40,7 +40,7 @@ async fn until(workers: &WorkerRecords, what: &str, is_so: impl Fn(&Result<Arc<F
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    panic!("not within 20 s: {what}");
+    panic!("timed out after 20 s waiting for: {what}");
 }
 
 fn patient(url: String) -> RegistrySettings {
@@ -67,23 +67,23 @@ async fn what_workers_wrote_last_is_read_in_order_and_what_is_no_record_is_passe
     until(&workers, "the newest", |found| found.as_ref().is_ok_and(|found| **found != *nothing)).await;
     let found = workers.read().await.expect("read");
     assert_eq!(found.records, newest);
-    assert_eq!(found.left_out, 101, "the older ones, and the one that nobody can read");
+    assert_eq!(found.left_out, 101, "100 older records and one unparsable record");
 }
 
 #[tokio::test]
 async fn redis_is_asked_once_however_many_ask_and_go_away() {
     let Some(redis) = TestRedis::start().await else { return };
-    // Without a registry, which connects by itself whenever it can.
+    // Do not start a registry, because its background connections would distort the count.
     let workers = alone(Some(RecordsInRedis::open(&patient(redis.url())).expect("a URL")));
     let mut connection = redis.connection().await;
     let mut accepted = async || -> u64 {
         let info: String = redis::cmd("INFO").arg("stats").query_async(&mut connection).await.expect("INFO");
-        let line = info.lines().find_map(|line| line.strip_prefix("total_connections_received:")).expect("a figure");
+        let line = info.lines().find_map(|line| line.strip_prefix("total_connections_received:")).expect("the connection counter");
         line.trim().parse().expect("a number")
     };
     let before = accepted().await;
     for _ in 0..50 {
-        // Gone before Redis can answer.
+        // Cancel the request before Redis can respond.
         let _ = tokio::time::timeout(Duration::ZERO, workers.read()).await;
     }
     workers.read().await.expect("read");
@@ -97,11 +97,11 @@ async fn a_redis_that_hangs_is_told_of_once_a_second_and_read_again_when_it_is_b
     let workers = alone(Some(registry.worker_records()));
     workers.read().await.expect("read");
     redis.freeze();
-    until(&workers, "it is told", |found| found.as_ref().is_err_and(|why| why.contains("did not answer"))).await;
+    until(&workers, "a timeout error", |found| found.as_ref().is_err_and(|why| why.contains("did not answer"))).await;
     let asked = Instant::now();
     let all = futures::future::join_all((0..50).map(|_| workers.read())).await;
     assert!(all.iter().all(Result::is_err), "{all:?}");
-    assert!(asked.elapsed() < Duration::from_secs(10), "each waited for its own: {:?}", asked.elapsed());
+    assert!(asked.elapsed() < Duration::from_secs(10), "the reads should share one timeout: {:?}", asked.elapsed());
     redis.thaw();
-    until(&workers, "it is read again", Result::is_ok).await;
+    until(&workers, "a successful read", Result::is_ok).await;
 }

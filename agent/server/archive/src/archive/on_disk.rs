@@ -1,5 +1,7 @@
-//! The recordings on this node's disk. A month of them is a million files, and MediaMTX writes the newest only. So a folder is listed
-//! again when its time says that something came or went, and of its files those are looked at that may be written yet.
+//! Tracks the recording files on this node's disk and whether each has been uploaded.
+//!
+//! A month of recordings is a million files, but MediaMTX only writes to the newest. A directory is therefore listed
+//! again only when its modification time changes, and only files that may still grow are checked.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::OsString;
@@ -12,39 +14,40 @@ use std::time::{Duration, UNIX_EPOCH};
 use mtxfleet_wire::{StreamName, UnixMillis};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// Two changes within a tick of the file system's clock have one time.
+/// The resolution of the file system's clock. Two changes within one tick get the same modification time.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Some file systems date no folder: one that seems as it was is listed again after so long.
+/// A directory that appears unchanged is listed again after this long, because some file systems do not update
+/// directory times.
 const TRUSTED: Duration = Duration::from_secs(60);
 
-/// MediaMTX may go on with a file that it wrote to so lately, and with the newest at any time.
+/// MediaMTX may still append to a file that it modified within this time. It may always append to the newest file.
 const MAY_GO_ON: Duration = Duration::from_secs(60);
 
-/// For who uploads and who tidies up. Cheap to clone.
+/// The disk index that the upload and cleanup tasks share. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Disk(Arc<Mutex<OnDisk>>);
 
-/// All below a folder in which each stream has one of its own, as it was when somebody looked.
+/// The contents of the recording directory at the last scan. Each stream has its own subdirectory.
 #[derive(Debug)]
 pub(super) struct OnDisk {
     folder: PathBuf,
     folders: BTreeMap<PathBuf, Folder>,
-    /// Gone before they were in the archive, and nobody has told yet.
+    /// Files that were deleted before they were uploaded, and have not been reported yet.
     lost: BTreeSet<PathBuf>,
 }
 
 #[derive(Debug, Default)]
 struct Folder {
-    /// Whose recordings lie here; `None`: nobody's.
+    /// The stream whose recordings this directory holds, if its path is a valid stream name.
     stream: Option<StreamName>,
-    /// When it had changed last, and when it was listed; `None`: it has to be listed again.
+    /// The directory's modification time and when it was listed. `None` forces another listing.
     listed: Option<(UnixMillis, UnixMillis)>,
     folders: Vec<PathBuf>,
     files: HashMap<OsString, SegmentFile>,
-    /// Those that may be written yet.
+    /// The files that MediaMTX may still write to.
     open: Vec<OsString>,
-    /// Why it could not be listed at the last look. What is known of it then is of before.
+    /// The error of the last listing, if it failed. The other fields are then stale.
     unlisted: Option<io::Error>,
 }
 
@@ -52,14 +55,15 @@ struct Folder {
 pub(super) struct SegmentFile {
     pub(super) written: UnixMillis,
     size: u64,
-    /// As it is now, it is in the archive.
+    /// True if the file has been uploaded at its current size.
     pub(super) is_saved: bool,
 }
 
-/// A file that MediaMTX wrote.
+/// A recording file that MediaMTX wrote.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Recorded {
-    /// The oldest first: MediaMTX deletes them in this order.
+    /// The modification time. It is the first field so that files sort oldest first, the order in which MediaMTX
+    /// deletes them.
     pub(super) written: UnixMillis,
     pub(super) path: PathBuf,
     pub(super) stream: StreamName,
@@ -73,7 +77,7 @@ impl Disk {
         Self(Arc::new(Mutex::new(OnDisk { folder, folders, lost })))
     }
 
-    /// `whole`: whatever the folders' times say.
+    /// Scans the disk. If `full` is set, lists every directory regardless of its modification time.
     pub(super) async fn look(&self, now: UnixMillis, whole: bool) -> OwnedMutexGuard<OnDisk> {
         let mut known = self.known().await;
         let looking = tokio::task::spawn_blocking(move || {
@@ -82,12 +86,12 @@ impl Disk {
         });
         match looking.await {
             Ok(known) => known,
-            // The agent is ending.
+            // The agent is shutting down.
             Err(_) => self.known().await,
         }
     }
 
-    /// As it was at the last look.
+    /// Returns the result of the last scan.
     pub(super) async fn known(&self) -> OwnedMutexGuard<OnDisk> {
         Arc::clone(&self.0).lock_owned().await
     }
@@ -113,7 +117,7 @@ impl OnDisk {
         }
     }
 
-    /// The oldest first.
+    /// Returns the matching files, oldest first.
     pub(super) fn files(
         &self,
         of: impl Fn(&StreamName) -> bool,
@@ -139,13 +143,14 @@ impl OnDisk {
         self.folders.values().flat_map(|folder| folder.files.values())
     }
 
-    /// Why each of the folders that may hold recordings cannot be listed. A disk's `lost+found` is none of them.
+    /// Returns an error message for each recording directory that cannot be listed. Other directories, such as
+    /// `lost+found`, are ignored.
     pub(super) fn unlisted(&self) -> Vec<String> {
         let ours = self.folders.iter().filter(|(path, folder)| folder.stream.is_some() || **path == self.folder);
         ours.filter_map(|(path, folder)| Some(format!("{}: {}", path.display(), folder.unlisted.as_ref()?))).collect()
     }
 
-    /// It is in the archive. One that has grown meanwhile is not.
+    /// Marks a file as uploaded, unless it has grown in the meantime.
     pub(super) fn note_saved(&mut self, file: &Recorded) {
         self.lost.remove(&file.path);
         let folder = file.path.parent().and_then(|folder| self.folders.get_mut(folder));
@@ -161,7 +166,7 @@ impl OnDisk {
 }
 
 impl Folder {
-    /// Names of files that have gone, and were not in the archive.
+    /// Updates this directory's state. Returns the names of files that disappeared before they were uploaded.
     fn look(&mut self, path: &Path, now: UnixMillis, whole: bool) -> Vec<OsString> {
         let changed = fs::metadata(path).ok().map(|about| modified(&about));
         let is_as_it_was = |(last, since): (UnixMillis, UnixMillis)| {
@@ -201,10 +206,11 @@ impl Folder {
         lost
     }
 
-    /// What is appended to a file changes no folder.
+    /// Checks the open files individually, because appending to a file does not change its directory's modification
+    /// time.
     fn look_at_open(&mut self, path: &Path, now: UnixMillis) {
         for name in &self.open {
-            // One that is gone is missed when the folder is listed.
+            // A deleted file is detected by the next listing.
             let Ok(about) = fs::symlink_metadata(path.join(name)) else { continue };
             let (written, size) = (modified(&about), about.len());
             let is_saved = self.files.get(name).is_some_and(|known| known.is_saved && known.size == size);
@@ -218,7 +224,8 @@ impl Folder {
     }
 }
 
-/// A folder that is not there has none: MediaMTX makes it with the first recording, and removes it with the last.
+/// Lists a directory. A missing directory is empty, because MediaMTX creates it with the first recording and removes it
+/// with the last.
 fn entries(path: &Path) -> io::Result<Vec<DirEntry>> {
     match fs::read_dir(path).and_then(Iterator::collect) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),

@@ -1,4 +1,4 @@
-//! A stream's video of some time, out of as many segments as it takes.
+//! Plays a time range of a stream from the archive, joining as many segments as necessary into one MP4.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,13 +12,13 @@ use reqwest::Response;
 
 use super::Archive;
 
-/// Where a camera changed nodes both had it for a moment. Who goes on with the second run finds the place by the last pictures of the
-/// first, and those may end a little before its sound.
+/// The overlap to include when playback continues after a camera changed nodes. The client aligns the second run with
+/// the last frames of the first, and that video may end slightly before its audio.
 const SHARED: Duration = Duration::from_secs(1);
 
 struct Playing {
     archive: Archive,
-    /// Keys of the segments that follow.
+    /// The object keys of the remaining segments.
     left: VecDeque<String>,
     segment: Option<Response>,
     cut: Cut,
@@ -26,12 +26,14 @@ struct Playing {
 }
 
 impl Archive {
-    /// As MediaMTX's playback server gives it, an MP4 from the keyframe before `start` on. It ends where recording began anew: ask
-    /// again for what follows. `None` when nothing of that time is there, or nothing that began before `since`, to when the recording
-    /// goes back that lies elsewhere.
+    /// Returns an MP4 that starts at the keyframe before `start`, as MediaMTX's playback server does. It ends with the
+    /// recording run, so request again for what follows.
+    ///
+    /// `since` is the start of the recordings that are available elsewhere. Returns `None` if the archive has nothing
+    /// in the range that begins before it.
     ///
     /// # Errors
-    /// Why it cannot be asked.
+    /// Fails if the storage cannot be listed.
     pub async fn play(
         &self,
         stream: &StreamName,

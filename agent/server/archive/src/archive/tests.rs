@@ -1,4 +1,4 @@
-//! Against a storage in memory, which lists a few objects at a time.
+//! Tests the archive against an in-memory storage that returns short listing pages.
 
 use std::sync::{Arc, Mutex};
 
@@ -19,7 +19,7 @@ use super::*;
 
 const SOON: Duration = Duration::from_millis(200);
 
-/// Whose storage listens there.
+/// Returns an archive whose storage listens on `address`.
 fn archive_at(address: std::net::SocketAddr) -> Archive {
     mtxfleet_sys::tls::install_crypto();
     let url = format!("http://{address}/recordings/berlin").parse().expect("a URL");
@@ -28,7 +28,7 @@ fn archive_at(address: std::net::SocketAddr) -> Archive {
     Archive { storage: storage.expect("on this machine"), most: MOST }
 }
 
-/// Two seconds of a run that began at 1,000 s since 1970.
+/// Returns a two-second segment of a run that began 1,000 s after the Unix epoch.
 fn segment(number: u64) -> Vec<u8> {
     const FILE: &[u8] = include_bytes!("../../../../ai-client/tests/data/two-seconds.mp4");
     let boxed = |kind: &[u8], body: &[u8]| [&(body.len() as u32 + 8).to_be_bytes()[..], kind, body].concat();
@@ -44,7 +44,7 @@ fn segment(number: u64) -> Vec<u8> {
 async fn until(events: &mut mpsc::Receiver<Event>, holds: impl Fn(&Archived) -> bool) {
     let wait = async {
         loop {
-            match events.recv().await.expect("it goes on") {
+            match events.recv().await.expect("the uploader is running") {
                 Event::Archived(archived) if holds(&archived) => return,
                 _ => {}
             }
@@ -55,10 +55,10 @@ async fn until(events: &mut mpsc::Receiver<Event>, holds: impl Fn(&Archived) -> 
 
 #[tokio::test]
 async fn recordings_go_to_the_archive_once_and_are_played_from_there_when_they_are_gone_here() {
-    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
     let of_stream = folder.path().join("site/cam1");
-    std::fs::create_dir_all(&of_stream).expect("a folder");
+    std::fs::create_dir_all(&of_stream).expect("a directory");
     for number in 0..5 {
         std::fs::write(of_stream.join(format!("{number}.mp4")), segment(number)).expect("a file");
     }
@@ -71,7 +71,7 @@ async fn recordings_go_to_the_archive_once_and_are_played_from_there_when_they_a
     until(&mut events, |archived| archived.left == 0 && archived.why.is_none()).await;
     assert_eq!(store.bucket().puts, 5);
     drop(events);
-    // Another agent on the same machine.
+    // Simulate a restart of the agent.
     let mut events = archive.upload_by(folder.path().to_owned(), SOON);
     until(&mut events, |archived| archived.left == 0).await;
     assert_eq!(store.bucket().puts, 5, "all of them are there");
@@ -97,20 +97,20 @@ async fn recordings_go_to_the_archive_once_and_are_played_from_there_when_they_a
     assert_eq!(frames.len(), 100, "of the fragments from 1,003 to 1,007 s");
     assert_eq!(play(1_009_500, 5, u64::MAX).await.map(|frames| frames.len()), Some(25));
     assert_eq!(play(1_020_000, 5, u64::MAX).await, None);
-    // What is elsewhere goes on for longer.
-    assert_eq!(play(990_000, 60, 1_000_000).await, None, "it begins there, too");
+    // The last argument is the start of the recordings that are available elsewhere.
+    assert_eq!(play(990_000, 60, 1_000_000).await, None, "the archive has nothing earlier");
     assert_eq!(play(990_000, 60, 1_000_001).await.map(|frames| frames.len()), Some(250));
     let other = StreamName::new("site").expect("valid");
-    assert_eq!(archive.spans(&other, from, to).await, Ok((Vec::new(), None)), "a folder is no stream");
+    assert_eq!(archive.spans(&other, from, to).await, Ok((Vec::new(), None)), "a parent directory is not a stream");
 }
 
 #[tokio::test]
 async fn an_agent_that_is_started_again_does_not_read_what_it_has_uploaded() {
-    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
     let of_stream = folder.path().join("cam1");
-    std::fs::create_dir(&of_stream).expect("a folder");
-    // All ended long ago, one after the other.
+    std::fs::create_dir(&of_stream).expect("a directory");
+    // Give the files old, consecutive modification times.
     let write = |number: u64, bytes: Vec<u8>| {
         let (path, time) = (of_stream.join(format!("{number}.mp4")), MONTH + Duration::from_secs(number));
         std::fs::write(&path, bytes).expect("a file");
@@ -122,7 +122,7 @@ async fn an_agent_that_is_started_again_does_not_read_what_it_has_uploaded() {
         let mut events = archive.upload_by(folder.path().to_owned(), Duration::from_secs(5));
         until(&mut events, |archived| archived.left == 0).await;
         assert_eq!(store.bucket().puts, 5);
-        // As large, and new to the archive: whoever reads them uploads them.
+        // Replace the files with new segments of the same size. They would be uploaded if they were read.
         (1..5).for_each(|number| write(number, segment(number + 10)));
     }
 }
@@ -132,7 +132,7 @@ async fn where_a_camera_changed_nodes_a_span_ends_and_the_next_one_plays_the_oth
     let store = Store::default();
     let archive = archive_at(store.start().await);
     let stream = StreamName::new("cam1").expect("valid");
-    // Both had it for a second, and the second one has a keyframe where the first one ends.
+    // The runs overlap for a second, and the second run has a keyframe where the first ends.
     for (number, begin, end) in [(0, 1_000_000, 1_003_200), (1, 1_002_000, 1_004_100)] {
         let (begin, end) = (UnixMillis(begin), UnixMillis(end));
         let of_run = Segment { begin, end, run: format!("run{number}"), number, size: 0 };
@@ -145,7 +145,7 @@ async fn where_a_camera_changed_nodes_a_span_ends_and_the_next_one_plays_the_oth
     let playing = playing.expect("listed").expect("it is there");
     let pieces: Vec<Bytes> = playing.try_collect().await.expect("whole");
     let frames = Index::read(&pieces.concat()[..]).expect("a file").frames;
-    assert_eq!((frames.len(), frames[0].wall), (50, UnixMillis(1_002_000)), "with pictures that both had");
+    assert_eq!((frames.len(), frames[0].wall), (50, UnixMillis(1_002_000)), "the overlapping frames are included");
 }
 
 #[tokio::test]
@@ -159,7 +159,7 @@ async fn of_very_many_recordings_the_newest_are_told_of_and_who_names_a_beginnin
         let segment = Segment { begin, end, run: "r".to_owned(), number, size: 0 };
         store.bucket().objects.insert(format!("berlin/{}", segment.key(&stream)), Bytes::new());
     }
-    // In minutes before now.
+    // Returns the start, end and continuation time in minutes before now.
     let told = async |archive: &Archive, from| {
         let (spans, goes_on) = archive.spans(&stream, from, UnixMillis(u64::MAX)).await.expect("listed");
         let [span] = &spans[..] else { panic!("without a hole: {spans:?}") };
@@ -175,17 +175,17 @@ async fn of_very_many_recordings_the_newest_are_told_of_and_who_names_a_beginnin
 
 #[tokio::test]
 async fn a_file_that_cannot_be_read_holds_up_no_other_and_streams_go_side_by_side() {
-    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
     for stream in ["cam1", "cam2", "cam3"] {
         let of_stream = folder.path().join(stream);
-        std::fs::create_dir_all(&of_stream).expect("a folder");
-        // A link to a folder has the name of a file.
+        std::fs::create_dir_all(&of_stream).expect("a directory");
+        // A symlink to a directory looks like a recording but cannot be read.
         std::os::unix::fs::symlink(folder.path(), of_stream.join("0.mp4")).expect("a link");
         std::fs::write(of_stream.join("1.mp4"), segment(1)).expect("a file");
     }
     store.bucket().waits_for = 3;
-    // All have ended at the first look, or the last would be waited for without end.
+    // All files must be finished at the first scan, or the storage would wait forever for three concurrent uploads.
     tokio::time::sleep(SOON * 2).await;
     let mut events = archive.upload_by(folder.path().to_owned(), SOON);
     let is_said = |archived: &Archived| archived.why.as_ref().is_some_and(|why| why.contains("/0.mp4: "));
@@ -196,11 +196,11 @@ async fn a_file_that_cannot_be_read_holds_up_no_other_and_streams_go_side_by_sid
 
 #[tokio::test]
 async fn segments_that_never_go_hold_up_no_others() {
-    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
     for stream in 0..12 {
         let of_stream = folder.path().join(format!("cam{stream:02}"));
-        std::fs::create_dir_all(&of_stream).expect("a folder");
+        std::fs::create_dir_all(&of_stream).expect("a directory");
         for number in 0..3 {
             std::fs::write(of_stream.join(format!("{number}.mp4")), segment(number)).expect("a file");
         }
@@ -214,11 +214,11 @@ async fn segments_that_never_go_hold_up_no_others() {
 
 #[tokio::test]
 async fn what_waits_for_a_slow_storage_through_several_turns_goes_there_once() {
-    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
     for stream in 0..10 {
         let of_stream = folder.path().join(format!("cam{stream}"));
-        std::fs::create_dir(&of_stream).expect("a folder");
+        std::fs::create_dir(&of_stream).expect("a directory");
         std::fs::write(of_stream.join("0.mp4"), segment(0)).expect("a file");
     }
     store.bucket().waits_for = u32::MAX;
@@ -235,24 +235,24 @@ async fn what_waits_for_a_slow_storage_through_several_turns_goes_there_once() {
 
 #[tokio::test]
 async fn a_folder_that_cannot_be_listed_is_not_taken_for_an_empty_one() {
-    let (store, parent) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let (store, parent) = (Store::default(), tempfile::tempdir().expect("a directory"));
     let archive = archive_at(store.start().await);
     let (folder, aside) = (parent.path().join("recordings"), parent.path().join("aside"));
     let mut events = archive.upload_by(folder.clone(), SOON);
     until(&mut events, |archived| archived.left == 0 && archived.why.is_none()).await;
-    std::fs::create_dir_all(folder.join("cam1")).expect("a folder");
+    std::fs::create_dir_all(folder.join("cam1")).expect("a directory");
     std::fs::write(folder.join("cam1/0.mp4"), segment(0)).expect("a file");
     until(&mut events, |_| store.bucket().puts == 1).await;
 
-    // Root may list any folder, but not a link to itself.
+    // Use a symlink loop, because permissions would not stop root.
     std::fs::rename(&folder, &aside).expect("moved");
     std::os::unix::fs::symlink(&folder, &folder).expect("a link");
     std::fs::write(aside.join("cam1/1.mp4"), segment(1)).expect("a file");
-    // Two may be of before.
+    // Skip two events that may predate the change.
     for _ in 0..2 {
         until(&mut events, |_| true).await;
     }
-    let Some(Event::Archived(Archived { left, why, .. })) = events.recv().await else { panic!("it goes on") };
+    let Some(Event::Archived(Archived { left, why, .. })) = events.recv().await else { panic!("the uploader is running") };
     assert!(left > 0 && why.as_ref().is_some_and(|why| why.contains("/recordings")), "{left} left: {why:?}");
 
     std::fs::remove_file(&folder).expect("removed");
@@ -277,11 +277,11 @@ async fn a_segment_of_a_day_is_found_by_what_it_holds() {
 
 #[tokio::test]
 async fn a_folder_is_listed_when_its_time_is_another_and_after_a_while_and_always_in_a_drain() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let of_stream = folder.path().join("cam1");
-    std::fs::create_dir(&of_stream).expect("a folder");
+    std::fs::create_dir(&of_stream).expect("a directory");
     let write = |name: &str, size: usize| std::fs::write(of_stream.join(name), vec![0; size]).expect("a file");
-    // As on a file system that dates no folders.
+    // Simulate a file system that does not update directory times.
     let date = || {
         let time = std::time::UNIX_EPOCH + MONTH;
         std::fs::File::open(&of_stream).and_then(|folder| folder.set_modified(time)).expect("its time is set");
@@ -297,7 +297,7 @@ async fn a_folder_is_listed_when_its_time_is_another_and_after_a_while_and_alway
     write("1.mp4", 2);
     write("2.mp4", 5);
     date();
-    assert_eq!(sizes(1_000, false).await, [2], "the first one goes on");
+    assert_eq!(sizes(1_000, false).await, [2], "only the growth of the open file is seen");
     assert_eq!(sizes(2_000, true).await, [2, 5]);
     write("3.mp4", 7);
     date();
@@ -307,7 +307,7 @@ async fn a_folder_is_listed_when_its_time_is_another_and_after_a_while_and_alway
     assert_eq!(sizes(62_100, false).await, [5, 7]);
 }
 
-/// As much of MediaMTX as deleting a recording takes: its configuration, and what it was told to delete.
+/// Starts a mock MediaMTX that serves its path configuration. Returns a client and the list of delete requests.
 async fn mediamtx(kept_for: &'static str) -> (Arc<MediaMtx>, Arc<Mutex<Vec<String>>>) {
     let deleted = Arc::<Mutex<Vec<String>>>::default();
     let told = Arc::clone(&deleted);
@@ -328,16 +328,16 @@ async fn mediamtx(kept_for: &'static str) -> (Arc<MediaMtx>, Arc<Mutex<Vec<Strin
 
 #[tokio::test]
 async fn what_is_in_the_archive_is_deleted_here_after_a_while_and_the_rest_only_where_there_is_no_room() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("a directory");
     let of_stream = folder.path().join("site/cam1");
-    std::fs::create_dir_all(&of_stream).expect("a folder");
+    std::fs::create_dir_all(&of_stream).expect("a directory");
     let file = |minute: u32| of_stream.join(format!("2026-10-25_02-{minute:02}-30-000000.mp4"));
     (0..3).for_each(|minute| std::fs::write(file(minute), [0; 10]).expect("a file"));
     let disk = Disk::new(folder.path().to_owned());
     {
         let mut known = disk.look(Clock::wall(), false).await;
         let mut files = known.files(|_| true, |_| true);
-        // It has grown since.
+        // Simulate a file that has grown since its upload.
         files[1].size = 9;
         files[..2].iter().for_each(|file| known.note_saved(file));
     }

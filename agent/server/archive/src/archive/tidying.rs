@@ -1,5 +1,5 @@
-//! Recordings that lie here and in the archive. Without an archive MediaMTX deletes its files after some minutes. With one it keeps them
-//! for as long as the storage may be away, and the agent has those deleted that are there.
+//! Deletes local recordings once they are archived. Without an archive, MediaMTX deletes its files after a few minutes.
+//! With one, it keeps them long enough to outlast a storage outage, and this task deletes the uploaded files earlier.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use super::upload::ENDED_AFTER;
 
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 
-/// With less than so many times [`Tidying::min_free`] the oldest files go in any case: a storage that is away must not take live video
-/// with it.
+/// Below this multiple of [`Cleanup::min_free`], the oldest files are deleted even if they have not been uploaded. A
+/// storage outage must not fill the disk and stop live video.
 const TIMES_MIN_FREE: u64 = 2;
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub(super) struct Tidying {
     pub(super) folder: PathBuf,
     pub(super) disk: Disk,
     pub(super) mediamtx: Arc<MediaMtx>,
-    /// With less the node takes no more cameras; bytes.
+    /// The free space in bytes below which the node accepts no more cameras.
     pub(super) min_free: u64,
 }
 
@@ -38,9 +38,10 @@ impl Tidying {
         }
     }
 
-    /// What MediaMTX does not say, or do, is for the next turn.
+    /// Runs one cleanup pass. If a MediaMTX call fails, the next pass retries it.
     pub(super) async fn turn(&self, now: UnixMillis, keep: Duration) {
-        // A network file system whose server is gone does not answer, and the agent has one thread.
+        // Use a blocking thread, because a hung network file system would otherwise block the agent's only runtime
+        // thread.
         let folder = self.folder.clone();
         let free = tokio::task::spawn_blocking(move || free_space(&folder)).await.unwrap_or_default();
         let mut short = self.min_free.saturating_mul(TIMES_MIN_FREE).saturating_sub(free.unwrap_or(u64::MAX));
@@ -55,7 +56,7 @@ impl Tidying {
         let disk = self.disk.known().await;
         let mut files = disk.files(|stream| deletable.has(stream), |file| is_due(file.written, file.is_saved, short));
         drop(disk);
-        // Those that nobody else has go last, and only where there is no room.
+        // Files that have not been uploaded are deleted last, and only if space is short.
         files.sort_by_key(|file| !file.is_saved);
         for file in files {
             let name = file.path.file_name().and_then(|name| name.to_str()).unwrap_or_default();

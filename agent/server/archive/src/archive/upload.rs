@@ -1,5 +1,5 @@
-//! The segments that lie here and are to be in the archive. One that nobody has written to for a moment has ended; should it go on
-//! after all, it is uploaded again.
+//! Uploads finished recording segments to the archive. A segment counts as finished once it has not been modified for a
+//! few seconds. If it grows after all, it is uploaded again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -25,16 +25,18 @@ use super::on_disk::{Disk, Recorded};
 use super::tidying::Tidying;
 use super::{Archive, Segment};
 
-/// MediaMTX writes several times a second. Looked at twice as often, and a third as often while the storage takes nothing.
+/// A file that has not been modified for this long is finished, since MediaMTX writes several times per second. The
+/// disk is scanned at half this interval, or at three times this interval while the storage is failing.
 pub(super) const ENDED_AFTER: Duration = Duration::from_secs(3);
 
-/// When so many were not taken, and none was, the storage is away, and the next turn finds out.
+/// The maximum number of concurrent uploads. If this many fail in one round and none succeeds, the storage is
+/// considered down until the next round.
 const AT_A_TIME: usize = 8;
 
-/// So many times as long as a file takes to have ended a turn may last. What takes longer goes on beside the next ones.
+/// The maximum duration of a round, as a multiple of [`ENDED_AFTER`]. Slower uploads continue during later rounds.
 const TURN: u32 = 10;
 
-/// Bytes of a stream's segments, by run and number.
+/// The sizes in bytes of a stream's segments, by run and sequence number.
 type Sizes = BTreeMap<(String, u64), u64>;
 
 #[derive(Debug)]
@@ -42,31 +44,31 @@ struct Uploads {
     archive: Archive,
     disk: Disk,
     pace: watch::Receiver<Pace>,
-    /// What the archive had of each stream when its first file was seen: an agent that was started again uploads nothing twice.
+    /// The segments that the archive already had for each stream, so that a restarted agent does not upload them again.
     there: BTreeMap<StreamName, Sizes>,
-    /// Each of a stream, and that of the turn in which it began.
+    /// The upload tasks, one per stream. Each returns the start time of its round.
     on_way: JoinSet<(Instant, OfStream)>,
     shared: Arc<Shared>,
-    /// The storage took them not, while it took others: they go last.
+    /// Files that the storage rejected in the last round. They are tried last, so that they do not block others.
     refused: BTreeSet<PathBuf>,
 }
 
-/// Of all that are on their way.
+/// The state that all upload tasks share.
 #[derive(Debug)]
 struct Shared {
     free: Semaphore,
-    /// Files that go there now.
+    /// The files that are being uploaded now.
     busy: Mutex<BTreeSet<PathBuf>>,
     turn: Mutex<Turn>,
 }
 
-/// What came of one turn.
+/// The outcome of one round of uploads.
 #[derive(Debug, Default)]
 struct Turn {
-    /// Files that the storage took, and did not.
+    /// The number of files that the storage accepted.
     taken: usize,
     refused: BTreeSet<PathBuf>,
-    /// Why not the first of them, and the first file that cannot be read.
+    /// The first error from the storage. `file_error` is the first error from reading a file.
     by_storage: Option<String>,
     by_file: Option<String>,
 }
@@ -82,8 +84,8 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Archive {
-    /// Uploads for as long as somebody listens, says after each look what is left, and has MediaMTX delete what is there. `min_free`:
-    /// bytes of that disk with less of which the node takes no more cameras.
+    /// Starts uploading and cleaning up, until the receiver is dropped. After each round, an event reports how many
+    /// files remain. `min_free` is the free space in bytes below which the node accepts no more cameras.
     pub fn follow(
         &self,
         folder: PathBuf,
@@ -129,13 +131,14 @@ impl Uploads {
             let pause = if taken == 0 && by_storage.is_some() { ended_after * 3 } else { ended_after / 2 };
             self.refused = refused;
             let disk = self.disk.known().await;
-            // Nobody knows what lies in such a folder: it counts as one recording, so that a drain does not end the machine.
+            // Count an unreadable directory as one pending recording, so that a drain does not terminate the machine
+            // while its contents are unknown.
             let unlisted = disk.unlisted();
             let left = (disk.all().filter(|file| !file.is_saved).count() + unlisted.len()) as u32;
             drop(disk);
             let why = by_storage.or(unlisted.into_iter().next()).or(by_file);
             if why.is_some() && why != said {
-                tracing::warn!(left, why, "recordings are not in the archive yet; they are tried again");
+                tracing::warn!(left, why, "some recordings could not be archived; retrying");
             }
             said.clone_from(&why);
             if events.send(Event::Archived(Archived { looked, left, why })).await.is_err() {
@@ -146,14 +149,16 @@ impl Uploads {
     }
 
     async fn turn(&mut self, ended_after: Duration) -> Turn {
-        // A turn may last, and what was written when the files were listed may be written yet.
+        // Judge files by the time of the scan. A round can be long, and a file that was open at the scan may still be
+        // open.
         let looked = Clock::wall();
-        // In a drain the machine may end once nothing is left: then no folder's time is good enough.
+        // Scan fully during a drain, because the machine may be terminated as soon as nothing is left.
         let is_draining = *self.pace.borrow() == Pace::Brisk;
         let mut disk = self.disk.look(looked, is_draining).await;
         for path in disk.take_lost() {
             let path = path.display();
-            tracing::error!(%path, "deleted before it was in the archive: the storage was away for too long, or the disk nearly full");
+            tracing::error!(%path, "a recording was deleted before it was archived, because the storage was unreachable for too \
+             long or the disk was nearly full");
         }
         let mut left = disk.files(|_| true, |file| !file.is_saved && looked.since(file.written) >= ended_after);
         drop(disk);
@@ -173,7 +178,7 @@ impl Uploads {
             let Ok((_, OfStream { stream, there, .. })) = done else { continue };
             self.there.extend(there.map(|there| (stream, there)));
         }
-        // What an outage left takes hours: how far it got is told meanwhile.
+        // Limit the round, so that progress is reported while a backlog of several hours is uploaded.
         let (began, until) = (Instant::now(), Instant::now() + ended_after * TURN);
         let mut under_way = of_streams.len();
         for (stream, files) in of_streams {
@@ -193,7 +198,7 @@ impl Uploads {
     }
 }
 
-/// The files of one stream on their way, the oldest first.
+/// Uploads the files of one stream, oldest first.
 #[derive(Debug)]
 struct OfStream {
     archive: Archive,
@@ -201,20 +206,21 @@ struct OfStream {
     shared: Arc<Shared>,
     stream: StreamName,
     there: Option<Sizes>,
-    /// The last file, where the archive had it. The next one is not read if it is as large as the segment that follows there.
+    /// The run and number of the previous file, if it was already archived. The next file is skipped without being read
+    /// if its size matches the next archived segment.
     last: Option<(String, u64)>,
 }
 
 impl OfStream {
-    /// One that cannot be read is passed over.
+    /// Uploads the files until the deadline. A file that cannot be read is skipped.
     async fn upload(mut self, files: Vec<Recorded>, until: Instant) -> Self {
         let (shared, mut before) = (Arc::clone(&self.shared), None);
         for file in files {
-            // One that was refused comes after those that follow it.
+            // A previously rejected file is out of order, so the shortcut through `last` does not apply.
             if before.replace(file.written) > Some(file.written) {
                 self.last = None;
             }
-            // What has not begun by the end of its turn is the next one's, which would else upload it a second time.
+            // Leave files that have not started by the deadline to the next round, or both rounds would upload them.
             let Ok(_permit) = tokio::time::timeout_at(until, shared.free.acquire()).await else { break };
             if Instant::now() >= until || lock(&shared.turn).is_in_vain() {
                 break;
@@ -248,7 +254,7 @@ impl OfStream {
         }
         let (of, size) = (path.clone(), *size);
         let found = tokio::task::spawn_blocking(move || described(&of, size)).await?;
-        // Without one it is nothing that anybody could play.
+        // A file without a valid segment cannot be played, so skip it.
         let Some(segment) = found? else { return Ok(()) };
         let key = segment.key(&self.stream);
         if self.there.is_none() {
@@ -269,7 +275,7 @@ impl OfStream {
     }
 }
 
-/// `None`: it is no segment, or has no frame.
+/// Reads a file's segment metadata. Returns `None` if the file is not a segment or has no frames.
 fn described(path: &Path, size: u64) -> io::Result<Option<Segment>> {
     let Some((head, bytes)) = head(path)? else { return Ok(None) };
     match segment::end(&mut File::open(path)?, &bytes) {

@@ -1,15 +1,17 @@
+//! Tests the verification of token signatures and claims.
+
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _};
 use serde_json::json;
 
 use super::*;
 
-/// `openssl genrsa 2048`, whose other half is thrown away.
+/// The modulus of a key from `openssl genrsa 2048`. The private key was discarded.
 const RSA: &str = "0PAfjQsuPxqhl719UokD8emxIdUoJIzvHvJM0JaT27XbJJ3h-_qIE6NAYwgkOK8vzaNYEgkOljk2NYSw2DN-tzSN1qdB7PmUEtpx\
      6Wc6N5dODbZsC29Zx_ehyNoTzAM3EbdWylVWBwK4XcKnQWVQ-L3Q0U3GsXWc8RWEmDG9fmjzFY0xZEhcoQNmbuPSoG0V19Ul7hiU\
      PP8rrhfdY5jnHAEvpvAPCSl93OeP1C6tFsr_y_R-liZ977qxRMXQ-b_NSlbc_hRSggkAYycDCk9wldRdq__0zOLTG-Dln_Jxn3pm\
      RnSRehMSp92S6_pe6INFen8m5mStb6Vnx2Niuj2VKw";
-/// Signed by it with `openssl dgst -sha256 -sign`: may read cam1.
+/// A token that allows reading cam1, signed by that key with `openssl dgst -sha256 -sign`.
 const BY_RSA: &str = "eyJhbGciOiJSUzI1NiIsImtpZCI6InJzYSJ9.eyJtZWRpYW10eF9wZXJtaXNzaW9ucyI6W3siYWN0aW9uIjoicmVhZCIsInBhdGg\
      iOiJjYW0xIn1dfQ.mG4JdlpObDHJuesShTpKporS0Kj9DgGUk_YvDYw3WillefOQWS20Tr3p0lgpTLGa-mD33Wp51U6XjBm2UGg4\
      uwUQ2c0k0p_sQC3T1SIF7ZnLbmmnt46ESmBDw9MHQfXFYUh8ZhxCyWLsxMyIxQpntVd2jduq1VS_wtLaARKstSdA-8h7ZWYNi1DR\
@@ -51,7 +53,7 @@ fn a_token_is_good_by_the_key_that_signed_it_and_by_no_other() {
     let rsa = json!({"kty": "RSA", "kid": "rsa", "n": RSA, "e": "AQAB"});
 
     let all = keys(&[rsa.clone(), json!({"kty": "oct", "k": "AAAA"}), ec.clone(), ed.clone()]);
-    assert_eq!(all.len(), 3, "a key that both sides know would let whoever reads it sign");
+    assert_eq!(all.len(), 3, "symmetric keys are ignored, because anyone who reads the set could sign with them");
     let is_good = |token: &str, keys: &[Key]| Token::parse(token).is_some_and(|token| token.claims(keys).is_some());
     let good = by_ed(json!({"alg": "EdDSA", "kid": "ed"}));
     for token in [&good, &by_ec, BY_RSA] {

@@ -1,3 +1,5 @@
+//! Tests the parsing of `[access]` and its conversion to MediaMTX users.
+
 use mediamtx_config::{Action, Auth, User};
 use mtxfleet_config_reader::section;
 use mtxfleet_wire::Role;
@@ -33,7 +35,7 @@ fn users_are_told_to_mediamtx_by_role_and_stream() {
     assert_eq!(paths(gate, Action::Publish), ["gate.1"]);
     assert_eq!(paths(gate, Action::Read), ["~^site/.*\\.b$", "x"]);
     assert_eq!(paths(camera, Action::Publish), [""], "all");
-    let [gate] = &users(&text, Role::Distribution)[..] else { panic!("nobody publishes there") };
+    let [gate] = &users(&text, Role::Distribution)[..] else { panic!("distribution nodes have no publishers") };
     assert!(paths(gate, Action::Publish).is_empty() && paths(gate, Action::Read).len() == 2);
 }
 
@@ -44,11 +46,11 @@ fn no_network_holds_a_balancer_which_everybody_comes_from() {
     let [user] = &seen("[\"10.0.0.1\"]")[..] else { panic!("one") };
     assert_eq!((user.user.as_str(), &user.ips[..]), ("any", &["10.0.0.0/32".to_owned(), "10.0.0.2/31".to_owned()][..]));
     assert_eq!(seen("[]")[0].ips, ["10.0.0.0/30"]);
-    // An empty list would be everybody to MediaMTX.
+    // MediaMTX would treat an empty list as allowing every address.
     let swallowed = parsed(&format!("[access]\nbalancers = [\"10.0.0.0/8\"]\n{anybody}")).unwrap_err();
-    assert!(swallowed.contains("nothing but load balancers"), "{swallowed}");
+    assert!(swallowed.contains("only load balancer addresses"), "{swallowed}");
     let hidden = parsed(&format!("[access]\n{anybody}")).unwrap_err();
-    assert!(hidden.contains("a load balancer hides where clients come from"), "{hidden}");
+    assert!(hidden.contains("a load balancer hides client addresses"), "{hidden}");
 }
 
 #[test]
@@ -67,14 +69,14 @@ fn a_user_without_name_and_networks_that_may_publish_is_warned_of() {
 fn what_lets_nobody_in_or_is_unclear_is_an_error() {
     assert!(parsed("").unwrap().is_none());
     let cases = [
-        ("[access]\n", "nobody could publish or watch"),
-        ("[access]\njwt_issuer = \"x\"\nhttp = \"http://h/\"\n", "does nothing without jwks"),
+        ("[access]\n", "no client could publish or watch"),
+        ("[access]\njwt_issuer = \"x\"\nhttp = \"http://h/\"\n", "has no effect without jwks"),
         ("[access]\ndoorman = \"0.0.0.0:1\"\nhttp = \"http://h/\"\n", "not on loopback"),
-        ("[[access.user]]\nname = \"a\"\nwatch = [\"*\"]\n", "access.user.name: stands without password"),
-        ("[[access.user]]\nname = \"fleet\"\nwatch = [\"*\"]\n", "a meaning of its own"),
+        ("[[access.user]]\nname = \"a\"\nwatch = [\"*\"]\n", "access.user.name: is set without password"),
+        ("[[access.user]]\nname = \"fleet\"\nwatch = [\"*\"]\n", "a reserved name"),
         ("[[access.user]]\nname = \"a\"\npassword = \"secret\"\nwatch = [\"*\"]\n", "mtxfleet hash-password"),
-        ("[[access.user]]\nwatch = [\"a b\"]\n", "names no stream"),
-        ("[[access.user]]\n", "may do nothing"),
+        ("[[access.user]]\nwatch = [\"a b\"]\n", "is not a stream pattern"),
+        ("[[access.user]]\n", "has no permissions"),
     ];
     for (text, wanted) in cases {
         let said = parsed(text).unwrap_err();

@@ -1,4 +1,5 @@
-//! RTSP with a camera (RFC 2326), from `DESCRIBE` to `SETUP`.
+//! The RTSP requests of a camera probe, from `DESCRIBE` to `SETUP` (RFC 2326), and the mapping of responses to camera
+//! faults.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use url::Url;
 
 use crate::rtsp::{Answer, Connection, Unanswered, track_url};
 
-/// Some hang on without an answer to it.
+/// Some cameras never respond to TEARDOWN.
 const TEARDOWN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +22,7 @@ pub(super) enum Transport {
 }
 
 impl Transport {
-    /// Nothing is sent to these ports: that begins with `PLAY`, which is never asked for.
+    /// Returns the `Transport` header. The UDP ports are never used, because the probe does not send `PLAY`.
     const fn header(self) -> &'static str {
         match self {
             Self::Tcp => "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n",
@@ -29,7 +30,7 @@ impl Transport {
         }
     }
 
-    /// The camera does not send so.
+    /// Returns the fault for a camera that does not support this transport.
     const fn missing(self) -> CameraFault {
         match self {
             Self::Tcp => CameraFault::NoTcp,
@@ -42,13 +43,13 @@ pub(super) struct Conversation<'a, S> {
     rtsp: Connection<S>,
     url: &'a Url,
     credentials: Option<&'a Credentials>,
-    /// The camera's last challenge.
+    /// The authenticator for the camera's most recent challenge.
     login: Option<PasswordClient>,
 }
 
 fn fault(answer: &Answer, transport: Transport) -> Result<(), CameraFault> {
     Err(match answer.status {
-        // A redirect is followed by MediaMTX.
+        // Redirects are not faults, because MediaMTX follows them.
         200..=399 => return Ok(()),
         401 => CameraFault::Password,
         403 => CameraFault::Forbidden,
@@ -56,7 +57,7 @@ fn fault(answer: &Answer, transport: Transport) -> Result<(), CameraFault> {
         453 | 503 => CameraFault::Busy,
         461 => transport.missing(),
         status => {
-            tracing::warn!(status, "a camera answers with a status that is not told on");
+            tracing::warn!(status, "camera responded with an unexpected status");
             CameraFault::Other
         }
     })
@@ -67,7 +68,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
         Self { rtsp: Connection::new(stream), url, credentials, login: None }
     }
 
-    /// Everything but the media.
+    /// Performs the whole handshake except PLAY.
     pub(super) async fn try_stream(mut self, transport: Transport) -> Result<(), CameraFault> {
         let described = self.ask("DESCRIBE", self.url.as_str(), "Accept: application/sdp\r\n").await?;
         fault(&described, transport)?;
@@ -77,19 +78,19 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
         let track = track(&described, self.url.as_str());
         let set_up = self.ask("SETUP", &track, transport.header()).await?;
         fault(&set_up, transport)?;
-        // One that serves a single connection is free for the next at once.
+        // Tear the session down, so that a camera that allows only one connection is free again immediately.
         if let Some(session) = set_up.session() {
             let session = format!("Session: {session}\r\n");
             let _whatever_it_says = timeout(TEARDOWN, self.ask("TEARDOWN", self.url.as_str(), &session)).await;
         }
         match set_up.header("Transport") {
-            // Some agree, and would send by the other. MediaMTX takes that for an error.
+            // Some cameras accept the SETUP but choose the other transport. MediaMTX treats that as an error.
             Some(chosen) if chosen.contains("/TCP") != (transport == Transport::Tcp) => Err(transport.missing()),
             _ => Ok(()),
         }
     }
 
-    /// Answers a challenge, once.
+    /// Sends a request, and retries once with credentials if the camera challenges it.
     async fn ask(&mut self, method: &str, url: &str, headers: &str) -> Result<Answer, CameraFault> {
         let answer = self.exchange(method, url, headers).await?;
         if answer.status != 401 || self.credentials.is_none() {
@@ -119,13 +120,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Conversation<'a, S> {
     }
 }
 
-/// No login was sent: MediaMTX may try on.
+/// Handles an unsupported challenge. No credentials were sent, so this is not a password fault and MediaMTX may keep
+/// trying.
 fn not_understood(why: String) -> CameraFault {
-    tracing::warn!(why, "a camera asks for a login in a way that is not understood");
+    tracing::warn!(why, "camera requires an unsupported authentication scheme");
     CameraFault::Other
 }
 
-/// With the user as MediaMTX names it (gortsplib 5.6), whatever its characters. Cameras know none of the ways to escape them.
+/// Rewrites a Digest header to contain the user name unescaped, as MediaMTX sends it (gortsplib 5.6). Cameras do not
+/// support any form of escaping.
 fn plain(login: String, user: &str) -> String {
     match login.split_once(", realm=") {
         Some((_, rest)) => format!("Digest username=\"{user}\", realm={rest}"),
@@ -133,13 +136,13 @@ fn plain(login: String, user: &str) -> String {
     }
 }
 
-/// The track that would be set up after this answer to `DESCRIBE`.
+/// Parses a `DESCRIBE` response and returns the URL of the track that the probe would set up.
 pub(crate) fn described(answer: &[u8]) -> Option<String> {
     let (answer, _) = Answer::parse(answer).ok()??;
     Some(track(&answer, "rtsp://camera/"))
 }
 
-/// The address of the first track with a picture, or else of the first.
+/// Returns the URL of the first video track, or of the first track if there is no video.
 fn track(described: &Answer, url: &str) -> String {
     let text = String::from_utf8_lossy(&described.body);
     let sections: Vec<&str> = text.split("\nm=").skip(1).collect();

@@ -1,4 +1,4 @@
-//! Against cameras that say one thing each, and against MediaMTX as a camera.
+//! Tests of the camera probe against scripted cameras, and against MediaMTX acting as a camera.
 
 use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_node::inventory::Inventory;
@@ -20,12 +20,12 @@ fn camera(url: &str, more: &str) -> std::sync::Arc<Camera> {
 
 const LOGIN: &str = "user = \"viewer\"\npassword = \"p@ss:w%41rd\"";
 
-/// Answers each request with the next of these, and gives all requests back.
+/// Starts a camera that sends the given responses in order. Its task returns the requests that it received.
 async fn says(answers: Vec<String>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let url = format!("rtsp://{}/live?x=1", listener.local_addr().expect("bound"));
     let task = tokio::spawn(async move {
-        let (mut stream, _) = listener.accept().await.expect("asked");
+        let (mut stream, _) = listener.accept().await.expect("a connection");
         let mut requests = Vec::new();
         for answer in answers {
             let mut request = Vec::new();
@@ -87,7 +87,7 @@ async fn a_login_is_tried_once_and_as_the_camera_wants_it() {
     let (url, task) = says(vec![challenge.to_owned(), described(), status("200 OK")]).await;
     assert_eq!(ask(&camera(&url, LOGIN)).await, Ok(()));
     let requests = task.await.expect("no panic");
-    assert!(requests[2].starts_with("SETUP rtsp://cam/live/t1 RTSP/1.0\r\n"), "the picture: {requests:?}");
+    assert!(requests[2].starts_with("SETUP rtsp://cam/live/t1 RTSP/1.0\r\n"), "the video track should be set up: {requests:?}");
 }
 
 #[tokio::test]
@@ -118,11 +118,11 @@ async fn a_port_without_listener_refuses() {
 async fn mediamtx_as_a_camera_answers_as_it_would_another_mediamtx() {
     let users = "authInternalUsers:\n- user: any\n  permissions: [{action: publish}, {action: api}]\n\
                  - user: viewer\n  pass: 'p@ss.word'\n  permissions: [{action: read}]\npaths:\n  all_others:\n";
-    let Some(server) = RealServer::start("why a camera delivers nothing", users).await else { return };
+    let Some(server) = RealServer::start("camera diagnosis on the real MediaMTX", users).await else { return };
     let login = "user = \"viewer\"\npassword = \"p@ss.word\"";
     let _picture = server.publish("live");
     let url = |path: &str| format!("rtsp://{}/{path}", server.rtsp);
-    wait_for("the picture", async || ask(&camera(&url("live"), login)).await == Ok(())).await;
+    wait_for("the stream", async || ask(&camera(&url("live"), login)).await == Ok(())).await;
     let wrong = "user = \"viewer\"\npassword = \"other\"";
     assert_eq!(ask(&camera(&url("live"), wrong)).await, Err(CameraFault::Password));
     assert_eq!(ask(&camera(&url("live"), "")).await, Err(CameraFault::Password));

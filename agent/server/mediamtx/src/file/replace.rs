@@ -1,4 +1,5 @@
-//! A file that is there whole.
+//! Replaces files atomically while preserving their owner and permissions, and backs up hand-written configuration
+//! files.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown};
@@ -6,14 +7,14 @@ use std::path::{Path, PathBuf};
 
 use mediamtx_config::Document;
 
-/// What the name of a file ends with that was there before the agent wrote its own.
+/// The suffix for the backup of a file that existed before the agent wrote its own.
 const BEFORE: &str = ".before-mtxfleet";
 
-/// Copies a file that was written by hand to a name beside it that is free, with its permissions, and gives that name. `None` where
-/// there is nothing to keep: no file, one that was rendered, or one that is kept already.
+/// Copies a hand-written file, with its permissions, to an unused backup name and returns that name. Returns `None` if
+/// the file does not exist, was rendered by mtxfleet, or is already backed up.
 ///
 /// # Errors
-/// What the file system says.
+/// Fails if the file cannot be read or copied.
 pub fn keep_beside(file: &Path) -> io::Result<Option<PathBuf>> {
     let file = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
     let text = match std::fs::read(&file) {
@@ -33,24 +34,25 @@ pub fn keep_beside(file: &Path) -> io::Result<Option<PathBuf>> {
         match std::fs::read(&beside) {
             Ok(kept) if kept == text => return Ok(None),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // Half a copy would be taken for another file at the next try, and that gets another name.
+                // Remove a partial copy. The next attempt would otherwise treat it as a different backup and choose a
+                // new name.
                 std::fs::copy(&file, &beside).inspect_err(|_| _ = std::fs::remove_file(&beside))?;
                 return Ok(Some(beside.into()));
             }
-            // Another one was there before.
+            // This name is taken by a different backup.
             kept => _ = kept?,
         }
         number += 1;
     }
 }
 
-/// What a new file may be read by that holds passwords, as MediaMTX's does: its group.
+/// The mode for a new file that contains passwords. Only the owner and the group can read it.
 pub const SECRET: u32 = 0o640;
 
-/// Has MediaMTX read its file, which it does when that changes: also where it has this text already.
+/// Writes the file so that MediaMTX reloads it, even if the content is the same.
 ///
 /// # Errors
-/// As [`replace`].
+/// The same as for [`replace`].
 pub fn replace_anew(file: &Path, text: &str) -> io::Result<()> {
     if !replace(file, text, SECRET)? {
         replace(file, &format!("{text}\n"), SECRET)?;
@@ -58,18 +60,18 @@ pub fn replace_anew(file: &Path, text: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a file beside and renames it over `file`, which keeps its owner and permissions: a program that follows it reads
-/// the old text or the new one, and no half. A new one is for whom its folder is, as far as `mode` lets. False when it has this
-/// text already; then it is not touched.
+/// Replaces `file` atomically by renaming a temporary file over it. An existing file keeps its owner and permissions. A
+/// new file gets `mode` and the owner of its directory. Returns false, without touching the file, if it already has
+/// this content.
 ///
 /// # Errors
-/// What the file system says; `file` is then as it was.
+/// Fails on file system errors, in which case `file` is unchanged.
 pub fn replace(file: &Path, text: &str, mode: u32) -> io::Result<bool> {
-    // A link goes on leading to the file.
+    // Resolve symbolic links, so that a link keeps pointing to the file.
     let file = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
     let old = std::fs::metadata(&file).ok();
     if old.as_ref().is_some_and(|old| !old.is_file()) {
-        // Such as /dev/stdout.
+        // Write directly to special files such as /dev/stdout.
         return std::fs::write(&file, text).map(|()| true);
     }
     if std::fs::read(&file).is_ok_and(|old| old == text.as_bytes()) {
@@ -85,14 +87,14 @@ pub fn replace(file: &Path, text: &str, mode: u32) -> io::Result<bool> {
     written.map(|()| true).map_err(|error| helped(&file, error))
 }
 
-/// Nobody but root gives a file to its old owner.
+/// Adds a `chown` hint to a permission error, because only root can give the new file the old file's owner.
 fn helped(file: &Path, error: io::Error) -> io::Error {
     let Some(folder) = file.parent().filter(|_| error.kind() == io::ErrorKind::PermissionDenied) else { return error };
     let help = format!("{error}; as root: chown --reference={} {}", folder.display(), file.display());
     io::Error::new(error.kind(), help)
 }
 
-/// It may hold passwords, so that nobody may read it before it has the permissions of `old`.
+/// Writes the temporary file. It may contain passwords, so it stays private until it has the permissions of `old`.
 fn write_beside(path: &Path, old: Option<&std::fs::Metadata>, text: &str, mode: u32) -> io::Result<()> {
     let mode = if old.is_some() { 0o600 } else { mode };
     let mut file = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(path)?;
@@ -103,7 +105,7 @@ fn write_beside(path: &Path, old: Option<&std::fs::Metadata>, text: &str, mode: 
         }
         file.set_permissions(old.permissions())?;
     } else if let Some(folder) = path.parent().and_then(|folder| std::fs::metadata(folder).ok()) {
-        // Root may give it to anybody, others to a group of theirs.
+        // Only root can change the owner. Other users can still set the group to one of their own.
         let given = chown(path, Some(folder.uid()), Some(folder.gid()));
         let _ = given.or_else(|_| chown(path, None, Some(folder.gid())));
     }
@@ -122,22 +124,22 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (file, link) = (folder.path().join("mediamtx.yml"), folder.path().join("link.yml"));
         let replace = |file: &Path, text: &str| super::replace(file, text, SECRET);
-        assert!(replace(&file, "a").unwrap(), "a new one");
+        assert!(replace(&file, "a").unwrap(), "a new file should be written");
         let mode = || std::fs::metadata(&file).unwrap().permissions().mode() & 0o777;
-        assert_eq!(mode() & 0o027, 0, "it holds passwords");
+        assert_eq!(mode() & 0o027, 0, "the file must not be world-readable");
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         let inode = || std::fs::metadata(&file).unwrap().ino();
         let before = inode();
-        assert!(!replace(&link, "a").unwrap() && inode() == before, "not written again");
-        assert!(replace(&link, "b").unwrap() && inode() != before, "written beside");
+        assert!(!replace(&link, "a").unwrap() && inode() == before, "identical content should not be rewritten");
+        assert!(replace(&link, "b").unwrap() && inode() != before, "new content should be renamed into place");
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "b");
-        assert_eq!(mode(), 0o644, "as somebody wants it");
+        assert_eq!(mode(), 0o644, "the existing mode should be kept");
         let before = inode();
         replace_anew(&link, "b").unwrap();
-        assert!(inode() != before, "MediaMTX is to read it again");
+        assert!(inode() != before, "the file should be rewritten to trigger a reload");
         assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "nothing is left beside");
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "no temporary file should remain");
     }
 
     #[test]
@@ -156,11 +158,11 @@ mod tests {
             std::fs::write(&file, text).unwrap();
             keep_beside(&file).unwrap().map(|kept| kept.file_name().unwrap().to_str().unwrap().to_owned())
         };
-        assert_eq!(keep_beside(&file).unwrap(), None, "there is none");
+        assert_eq!(keep_beside(&file).unwrap(), None, "the file does not exist");
         assert_eq!(keep("# Ingestion node of mtxfleet, for MediaMTX 1.20. Rendered.\nrtsp: yes\n"), None);
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o640)).unwrap();
         assert_eq!(keep("hls: no\n").as_deref(), Some("mediamtx.yml.before-mtxfleet"));
-        assert_eq!(keep("hls: no\n"), None, "it is there");
+        assert_eq!(keep("hls: no\n"), None, "the backup already exists");
         assert_eq!(keep("hls: yes\n").as_deref(), Some("mediamtx.yml.before-mtxfleet-2"));
         let kept = folder.path().join("mediamtx.yml.before-mtxfleet");
         assert_eq!(std::fs::metadata(&kept).unwrap().permissions().mode() & 0o777, 0o640);

@@ -1,4 +1,5 @@
-//! Whether MediaMTX takes a file, and finds what it needs for it: it ends when not.
+//! Checks a configuration file before it is installed. MediaMTX exits if its file is invalid or needs a port or
+//! certificate that is unavailable.
 
 use std::io;
 use std::net::{TcpListener, UdpSocket};
@@ -13,28 +14,28 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-/// It takes some milliseconds, and more beside a thousand cameras.
+/// Validation normally takes milliseconds, but much longer on a machine that serves a thousand cameras.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// What MediaMTX says.
-    #[error("MediaMTX refuses it: {0}")]
+    /// MediaMTX rejected the file with this message.
+    #[error("MediaMTX rejects the configuration: {0}")]
     Refused(String),
-    #[error("MediaMTX would end: {0}")]
+    #[error("MediaMTX would exit: {0}")]
     Lacking(String),
-    /// Nothing is known of the file.
-    #[error("it cannot be tried: {0}")]
+    /// Validation could not run, so the file may or may not be valid.
+    #[error("cannot validate the configuration: {0}")]
     Untried(String),
 }
 
-/// Starts another MediaMTX with this text as its file. It reads all of it, and then finds the first address that it is to listen
-/// at taken, by us: it ends before it pulls a camera, runs a hook or deletes a recording.
+/// Validates `text` by starting a second MediaMTX with it. The first address that this process binds is one that we
+/// already occupy, so it exits after parsing the file, before it pulls a camera, runs a hook or deletes a recording.
 ///
 /// # Errors
 /// See [`Refusal`].
 pub async fn accepts(program: &str, text: &str) -> Result<(), Refusal> {
-    let untried = |error: io::Error| Refusal::Untried(format!("{program}: {error}; mediamtx.program names it"));
+    let untried = |error: io::Error| Refusal::Untried(format!("{program}: {error}; check mediamtx.program"));
     let taken = TcpListener::bind(("127.0.0.1", 0)).map_err(untried)?;
     let address = taken.local_addr().map_err(untried)?.to_string();
     let mut command = Command::new(program);
@@ -44,14 +45,14 @@ pub async fn accepts(program: &str, text: &str) -> Result<(), Refusal> {
     let mut run = command.spawn().map_err(untried)?;
     let mut stdin = run.stdin.take().expect("piped");
     let told = async {
-        // One that ended before it had read all says why.
+        // Ignore write errors. If MediaMTX exits early, its output gives the reason.
         let _ = stdin.write_all(text.as_bytes()).await;
         drop(stdin);
         run.wait_with_output().await
     };
     let output = tokio::time::timeout(ANSWERS_WITHIN, told)
         .await
-        .map_err(|_| Refusal::Untried(format!("{program} did not end within {ANSWERS_WITHIN:?}")))?
+        .map_err(|_| Refusal::Untried(format!("{program} did not exit within {ANSWERS_WITHIN:?}")))?
         .map_err(untried)?;
     let said = String::from_utf8_lossy(&output.stdout);
     if said.contains(&address) {
@@ -59,19 +60,19 @@ pub async fn accepts(program: &str, text: &str) -> Result<(), Refusal> {
     }
     let said: Vec<&str> = said.lines().filter_map(|line| line.split_once("ERR").map(|(_, why)| why)).collect();
     let said = without_addresses(said.join("; ").trim_start_matches([':', ' ']));
-    Err(if said.is_empty() { Refusal::Untried(format!("{program} said nothing")) } else { Refusal::Refused(said) })
+    Err(if said.is_empty() { Refusal::Untried(format!("{program} printed no error message")) } else { Refusal::Refused(said) })
 }
 
-/// Looks for what this file needs, and `old` did not, by which MediaMTX runs: ports that nobody has, and certificates. It is to be
-/// at `file`.
+/// Checks the ports and certificates that `new` needs and the running configuration `old` does not. `file` is the path
+/// at which `new` will be installed.
 ///
 /// # Errors
-/// [`Refusal::Lacking`] for the first that is missing.
+/// Returns [`Refusal::MissingResource`] for the first one that is unavailable.
 pub fn finds_all(new: &Document, old: &Document, file: &Path) -> Result<(), Refusal> {
     let had = old.needs();
     let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
     let is_new = |need: &Need| match need {
-        // At another address MediaMTX itself may have the port yet.
+        // Compare only ports, because the running MediaMTX may hold the same port on another address.
         Need::Tcp(new) => !had.iter().any(|need| matches!(need, Need::Tcp(old) if port(old) == port(new))),
         Need::Udp(new) => !had.iter().any(|need| matches!(need, Need::Udp(old) if port(old) == port(new))),
         Need::Certificate { .. } => !had.contains(need),
@@ -90,16 +91,17 @@ pub fn finds_all(new: &Document, old: &Document, file: &Path) -> Result<(), Refu
     Ok(())
 }
 
-/// `:8888` is at all addresses.
+/// Expands an address such as `:8888`, which means all interfaces.
 fn whole(address: &str) -> String {
     if address.starts_with(':') { format!("[::]{address}") } else { address.to_owned() }
 }
 
-/// Another error may be this program's alone, which has fewer rights.
+/// Interprets the result of a test bind. Other errors are ignored, because the agent may have fewer privileges than
+/// MediaMTX.
 fn is_free<T>(address: &str, bound: io::Result<T>) -> Result<(), String> {
     match bound {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            Err(format!("{address}: another program has this port"))
+            Err(format!("{address}: the port is in use by another program"))
         }
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable && !address.starts_with(':') => {
             Err(format!("{address}: {error}"))
@@ -108,7 +110,8 @@ fn is_free<T>(address: &str, bound: io::Result<T>) -> Result<(), String> {
     }
 }
 
-/// Where a relative path leads is for MediaMTX to know.
+/// Checks that the certificate and key can be parsed. Relative paths are skipped, because only MediaMTX knows their
+/// base directory.
 fn is_certificate(certificate: &Path, key: &Path) -> Result<(), String> {
     if certificate.is_relative() || key.is_relative() {
         return Ok(());
@@ -117,7 +120,7 @@ fn is_certificate(certificate: &Path, key: &Path) -> Result<(), String> {
     match first {
         Ok(Some(_)) => {}
         Err(error) if is_forbidden(&error) => {}
-        Ok(None) => return Err(format!("{}: there is no certificate in it", certificate.display())),
+        Ok(None) => return Err(format!("{}: the file contains no certificate", certificate.display())),
         Err(error) => return Err(format!("{}: {error}", certificate.display())),
     }
     match PrivateKeyDer::from_pem_file(key) {
@@ -126,12 +129,13 @@ fn is_certificate(certificate: &Path, key: &Path) -> Result<(), String> {
     }
 }
 
-/// To this program, and maybe not to MediaMTX.
+/// Whether the agent lacks permission to read the file. MediaMTX may still be able to read it.
 fn is_forbidden(error: &pem::Error) -> bool {
     matches!(error, pem::Error::Io(error) if error.kind() == io::ErrorKind::PermissionDenied)
 }
 
-/// Where MediaMTX is another user, to whose group its file goes, a key that is for this program's eyes only is of no use.
+/// Rejects a key that MediaMTX cannot read. If the configuration directory belongs to another group, MediaMTX runs as a
+/// different user and cannot read a key that is private to root or the agent.
 fn may_be_read(key: &Path, file: &Path) -> Result<(), String> {
     let of = |path: &Path| std::fs::metadata(path).ok();
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -141,15 +145,16 @@ fn may_be_read(key: &Path, file: &Path) -> Result<(), String> {
     let is_another = folder.gid() != me.gid();
     if is_another && key_file.mode() & 0o044 == 0 && [0, me.uid()].contains(&key_file.uid()) {
         return Err(format!(
-            "{}: MediaMTX may not read it; give it the group of MediaMTX, and mode 0640",
+            "{}: MediaMTX has no permission to read this file; change its group to MediaMTX's and its mode \
+             to 0640",
             key.display()
         ));
     }
     Ok(())
 }
 
-/// MediaMTX repeats in its errors the URL that it was given, and a URL may hold a password, of some cameras in its path. So
-/// each word with a URL in it is left out: no URL holds a space.
+/// Replaces every word that contains a URL with `...`. MediaMTX repeats URLs in its errors, and they may contain
+/// passwords, even in the path. Splitting on spaces is safe because URLs contain none.
 pub fn without_addresses(text: &str) -> String {
     let words: Vec<&str> = text.split(' ').map(|word| if word.contains("://") { "..." } else { word }).collect();
     words.join(" ")

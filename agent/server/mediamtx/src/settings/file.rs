@@ -1,4 +1,4 @@
-//! What `[mediamtx]` says of MediaMTX's own file.
+//! Reads the keys of `[mediamtx]` that control the generated `mediamtx.yml`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,13 +7,13 @@ use mediamtx_config::{Protocols, WebRtc};
 use mtxfleet_config_reader::addresses::{host, path, socket};
 use mtxfleet_config_reader::section::Section;
 
-/// Port of WebRTC's media, as MediaMTX has it by default.
+/// MediaMTX's default port for WebRTC media.
 const WEBRTC_MEDIA: u16 = 8189;
 
-/// The fleet's certificate and its key.
+/// The name of the file with the fleet's certificate and private key.
 pub const FLEET_PEM: &str = "fleet.pem";
 
-/// What is rendered for MediaMTX, beside what the fleet needs.
+/// The node-specific inputs for rendering MediaMTX's configuration.
 #[derive(Debug, Clone)]
 pub struct ServerFile {
     pub file: Option<PathBuf>,
@@ -22,7 +22,8 @@ pub struct ServerFile {
     pub rtsp_listen: Option<SocketAddr>,
     pub rtsps: Option<SocketAddr>,
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// Where the agent writes [`FLEET_PEM`]: beside `file`, or else beside its own.
+    /// The path at which the agent writes [`FLEET_PEM`]: next to `file` if that is set, otherwise next to the agent's
+    /// configuration.
     pub fleet_pem: PathBuf,
     pub hls: Option<SocketAddr>,
     pub webrtc: Option<WebRtc>,
@@ -35,51 +36,53 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
     let file = section
         .key(
             "file",
-            "`mediamtx.yml`, which the agent then [writes by \
-             itself](../guide/configure.md#mediamtxs-own-settings). `mtxfleet init` sets it; without it `mtxfleet \
-             render mediamtx` writes that file.",
+            "The path of `mediamtx.yml`. If set, the agent [generates this file \
+             automatically](../guide/configure.md#mediamtxs-own-settings). `mtxfleet init` sets it. \
+             Otherwise, generate the file with `mtxfleet render mediamtx`.",
         )
         .optional("/etc/mtxfleet/mediamtx.yml", beside);
     let own_settings = section
-        .key("own_settings", "Settings of your own, written as in `mediamtx.yml`, which are merged into it.")
+        .key("own_settings", "A file with your own MediaMTX settings, in the format of `mediamtx.yml`. They are merged into the \
+         generated file.")
         .optional("/etc/mtxfleet/own.yml", beside);
     if file.is_some() && file == own_settings {
-        section.refuse("own_settings", "is the file that the agent writes; put your own settings into another");
+        section.refuse("own_settings", "is the same file that the agent generates: put your own settings in a different file");
     }
     let fleet_pem =
         file.as_ref().map_or_else(|| section.folder().join(FLEET_PEM), |file| file.with_file_name(FLEET_PEM));
     let program = section
         .key(
             "program",
-            "MediaMTX, which has to accept a new `file` before it is written. Where there is none, the old file \
-             stays while MediaMTX runs.",
+            "The MediaMTX executable, which validates a new `file` before it is installed. If it is \
+             missing, the file is not replaced while MediaMTX is running.",
         )
         .text("mediamtx", |text| path(text).map(|_| text.to_owned()));
     let address = |key, example, meaning| section.key(key, meaning).optional(example, socket);
     let rtsp_listen = section
-        .key("rtsp_listen", "Where MediaMTX listens for RTSP.")
+        .key("rtsp_listen", "The address on which MediaMTX listens for RTSP.")
         .otherwise("all addresses, port of `rtsp`")
         .optional("0.0.0.0:8554", socket);
     let rtsps = address(
         "rtsps",
         "0.0.0.0:8322",
-        "RTSP through TLS. With `cluster.tls` it is served without this key, too, 232 ports below RTSP.",
+        "The address for RTSP over TLS. With `cluster.tls`, it defaults to the RTSP port minus 232.",
     );
     let certificate = section
         .key(
             "certificate",
-            "For `rtsps`, in PEM, in the place of the fleet's; read again when it changes. Without `cluster.tls` \
-             set it on every node or on none: packets are then 10 bytes smaller.",
+            "A PEM certificate for `rtsps` to use instead of the fleet's. It is reloaded when it changes. \
+             Without `cluster.tls`, set it on all nodes or none, because it reduces the maximum packet size \
+             by 10 bytes.",
         )
         .optional("/etc/mtxfleet/tls.crt", beside);
-    let key = section.key("certificate_key", "Its key.").optional("/etc/mtxfleet/tls.key", beside);
+    let key = section.key("certificate_key", "The PEM file with the private key for `certificate`.").optional("/etc/mtxfleet/tls.key", beside);
     let is_whole = rtsps.is_some() && certificate.is_some() && key.is_some();
     if (certificate.is_some() || key.is_some())
         && !is_whole
         && section.are_good(&["rtsps", "certificate", "certificate_key"])
     {
         section
-            .refuse("rtsps", "a certificate of your own needs rtsps, certificate and certificate_key; write all three");
+            .refuse("rtsps", "a custom certificate needs rtsps, certificate and certificate_key: set all three");
     }
     ServerFile {
         file,
@@ -89,39 +92,41 @@ pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
         rtsps,
         certificate: certificate.zip(key),
         fleet_pem: std::path::absolute(&fleet_pem).unwrap_or(fleet_pem),
-        hls: address("hls", "0.0.0.0:8888", "HLS, on distribution nodes."),
+        hls: address("hls", "0.0.0.0:8888", "The address for HLS, on distribution nodes."),
         webrtc: webrtc(section),
         protocols: Protocols {
             rtmp: address(
                 "rtmp",
                 "0.0.0.0:1935",
-                "RTMP, also [through the balancer](../guide/balancers.md#rtmp-srt-moq).",
+                "The address for RTMP, which also works [through the \
+                 balancer](../guide/balancers.md#rtmp-srt-moq).",
             ),
-            srt: address("srt", "0.0.0.0:8890", "SRT, on UDP."),
-            moq: address("moq", "0.0.0.0:8892", "MoQ, on TCP and UDP, and plain QUIC at the next port."),
+            srt: address("srt", "0.0.0.0:8890", "The UDP address for SRT."),
+            moq: address("moq", "0.0.0.0:8892", "The TCP and UDP address for MoQ. Plain QUIC uses the next port."),
         },
         record: section
             .key(
                 "record",
-                "Ingestion nodes keep a rolling recording, from which workers read what a crash cost them. If \
-                 `own_settings` turn it off, write `false` here, too.",
+                "Whether ingestion nodes keep a rolling recording, from which workers recover the frames \
+                 that they missed in a crash. If `own_settings` turns recording off, set this to `false` as \
+                 well.",
             )
             .flag(true),
     }
 }
 
 fn webrtc(section: &Section<'_>) -> Option<WebRtc> {
-    let address = section.key("webrtc", "WebRTC's signalling, on distribution nodes.").optional("0.0.0.0:8889", socket);
+    let address = section.key("webrtc", "The address for WebRTC signalling, on distribution nodes.").optional("0.0.0.0:8889", socket);
     let udp = section
-        .key("webrtc_media", "WebRTC's media, on UDP.")
+        .key("webrtc_media", "The UDP address for WebRTC media.")
         .otherwise("port 8189 of `webrtc`")
         .optional("0.0.0.0:8189", socket);
     let tcp =
-        section.key("webrtc_media_tcp", "The same on TCP, for networks without UDP.").optional("0.0.0.0:8189", socket);
+        section.key("webrtc_media_tcp", "The TCP address for WebRTC media, for networks that block UDP.").optional("0.0.0.0:8189", socket);
     let additional_hosts = section
         .key(
             "webrtc_public",
-            "Addresses and names at which viewers reach this node for WebRTC, where its interfaces have others.",
+            "Additional addresses or host names at which WebRTC viewers reach this node, for example behind NAT.",
         )
         .list(&["203.0.113.7"], host);
     let address = address?;

@@ -1,3 +1,5 @@
+//! Tests of the API client against the real MediaMTX.
+
 use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_node::inventory::Inventory;
 use mtxfleet_state_dir::state_dir::{StateDir, Writer};
@@ -18,12 +20,12 @@ async fn publishers_and_readers_are_seen_and_disconnected() {
     assert!(nothing.sessions.is_empty());
 
     let _camera = server.publish("site/cam1");
-    wait_for("a path that delivers", async || {
+    wait_for("an available path", async || {
         mediamtx.sample(&clock).await.unwrap().paths.iter().any(|p| p.name == "site/cam1" && p.available)
     })
     .await;
     let mut reader = server.read("site/cam1?worker=w1&leg=l1");
-    wait_for("a reader that reads", async || {
+    wait_for("an active reader", async || {
         mediamtx.sample(&clock).await.unwrap().sessions.iter().any(|s| s.outbound_bytes > 0)
     })
     .await;
@@ -42,9 +44,9 @@ async fn publishers_and_readers_are_seen_and_disconnected() {
     assert!(reading.remote.parse::<SocketAddr>().is_ok());
 
     mediamtx.disconnect(Protocol::Rtsp, &reading.id).await.unwrap();
-    wait_for("the reader's end", async || reader.has_ended()).await;
-    mediamtx.disconnect(Protocol::Rtsp, &reading.id).await.expect("gone already");
-    // The list of a protocol that is off is not there, so nothing of it can be connected either.
+    wait_for("the reader to exit", async || reader.has_ended()).await;
+    mediamtx.disconnect(Protocol::Rtsp, &reading.id).await.expect("a missing session is not an error");
+    // A disabled protocol has no kick endpoint, and no sessions either, so this succeeds.
     mediamtx.disconnect(Protocol::Hls, &reading.id).await.unwrap();
 }
 
@@ -60,7 +62,7 @@ async fn hls_and_webrtc_lists_are_read_where_they_are_on() {
     let Some(_) = find("ffmpeg", "HLS sessions on the real MediaMTX") else { return };
     let (mediamtx, clock) = (MediaMtx::new(settings(server.api)).unwrap(), Clock::start());
     let _camera = server.publish("cam1");
-    wait_for("a path that delivers", async || mediamtx.sample(&clock).await.unwrap().paths.iter().any(|p| p.available))
+    wait_for("an available path", async || mediamtx.sample(&clock).await.unwrap().paths.iter().any(|p| p.available))
         .await;
     let url = format!("http://{hls}/cam1/index.m3u8");
     let _viewer = mtxfleet_test_support::real_server::Process::start(
@@ -81,7 +83,7 @@ async fn hls_and_webrtc_lists_are_read_where_they_are_on() {
     assert!(sample.sessions.iter().all(|s| s.id != session.id));
 }
 
-/// MediaMTX that takes all of these, with every address of its own.
+/// Starts MediaMTX with RTMP and SRT enabled, and returns their addresses.
 async fn with_every_protocol(what: &str) -> Option<(RealServer, SocketAddr, SocketAddr)> {
     let (rtmp, srt) = (free_address(), free_address());
     let more = format!("rtmp: yes\nrtmpAddress: {rtmp}\nsrt: yes\nsrtAddress: {srt}\n{ANY_PATH}");
@@ -132,17 +134,17 @@ async fn publishers_and_viewers_by_rtmp_and_srt_are_seen_and_disconnected() {
     for (protocol, mut viewer) in viewers {
         let session = find(protocol, SessionState::Read).await;
         mediamtx.disconnect(protocol, &session.id).await.unwrap();
-        wait_for("the viewer's end", async || viewer.has_ended()).await;
+        wait_for("the viewer to exit", async || viewer.has_ended()).await;
     }
     for (protocol, mut camera) in cameras {
         let session = find(protocol, SessionState::Publish).await;
         let stream = StreamName::new(session.path.as_str()).unwrap();
         mediamtx.disconnect_publisher(&stream, protocol, &session.id).await.unwrap();
-        wait_for("the camera's end", async || camera.has_ended()).await;
+        wait_for("the camera to exit", async || camera.has_ended()).await;
     }
 }
 
-/// MediaMTX is a client of this protocol, too.
+/// A second MediaMTX acts as the MoQ client.
 #[tokio::test]
 async fn a_viewer_by_moq_is_seen_and_disconnected() {
     let what = "MoQ on the real MediaMTX";
@@ -165,7 +167,7 @@ async fn a_viewer_by_moq_is_seen_and_disconnected() {
     let seen = seen.unwrap();
     assert_eq!((seen.path.as_str(), seen.state), ("cam1", SessionState::Read));
     mediamtx.disconnect(Protocol::Moq, &seen.id).await.unwrap();
-    wait_for("its end", async || session().await.is_none_or(|other| other.id != seen.id)).await;
+    wait_for("the session to end", async || session().await.is_none_or(|other| other.id != seen.id)).await;
 }
 
 #[tokio::test]
@@ -185,7 +187,7 @@ async fn a_file_of_the_operators_own_is_read_for_what_does_not_go_with_a_fleet()
     let paths = "paths:\n  gate:\n    source: rtsp://127.0.0.1:9/x\n    sourceOnDemand: yes\n  lobby:\n    alwaysAvailable: yes\n    \
                  alwaysAvailableTracks: [{codec: H264}]\n  made:\n    runOnDemand: 'true'\n  \"~^nvr/(.+)$\":\n    source: \
                  rtsp://127.0.0.1:9/$G1\n    sourceOnDemand: yes\n  all_others:\n";
-    let Some(server) = RealServer::start("a mediamtx.yml of one's own", paths).await else { return };
+    let Some(server) = RealServer::start("a custom mediamtx.yml", paths).await else { return };
     let sample = MediaMtx::new(settings(server.api)).unwrap().sample(&Clock::start()).await.unwrap();
     assert!(sample.own_file.version.starts_with('v'), "{:?}", sample.own_file);
     let mut on_demand = sample.own_file.on_demand.clone();
@@ -194,7 +196,7 @@ async fn a_file_of_the_operators_own_is_read_for_what_does_not_go_with_a_fleet()
     assert!(!sample.own_file.has_passwords_in_paths);
     assert!(sample.own_file.recorded.as_ref().is_some_and(|at| at.is_empty()), "{:?}", sample.own_file);
     let lobby = sample.paths.iter().find(|path| path.name == "lobby").expect("listed");
-    assert!(!lobby.available, "it has only the picture that MediaMTX makes");
+    assert!(!lobby.available, "the path has only MediaMTX's placeholder video");
 
     let passwords = "paths:\n  gate:\n    readUser: me\n    readPass: secret\n";
     let Some(server) = RealServer::start("passwords in paths", passwords).await else { return };
@@ -202,7 +204,7 @@ async fn a_file_of_the_operators_own_is_read_for_what_does_not_go_with_a_fleet()
     assert!(sample.own_file.has_passwords_in_paths);
 }
 
-/// Figures of one sample at 200 paths, each read once; run by hand in release mode.
+/// Measures the CPU cost of one sample with 200 paths, each with one reader. Run it manually in release mode.
 #[tokio::test]
 #[ignore = "a measurement: cargo test --release -p mtxfleet-mediamtx --lib cost_of_a_sample -- --ignored --nocapture"]
 async fn cost_of_a_sample() {
@@ -219,7 +221,7 @@ async fn cost_of_a_sample() {
     let list = |items: Vec<String>| {
         json(&format!(r#"{{"itemCount":{0},"pageCount":1,"items":[{1}]}}"#, items.len(), items.join(",")))
     };
-    // The fake runs in a thread of its own, so that this thread's CPU time is the agent's.
+    // The mock server runs in its own thread, so that this thread's CPU time is only the agent's.
     let (paths, sessions) = (list((0..200).map(path).collect()), list((0..400).map(session).collect()));
     let rounds = 500;
     let (told, address) = std::sync::mpsc::channel();
@@ -247,7 +249,7 @@ async fn cost_of_a_sample() {
     println!("one sample of 200 paths and 400 sessions: {each:?} of CPU");
 }
 
-/// CPU time of this thread, by `/proc/thread-self/schedstat` (proc(5)): nanoseconds on a CPU.
+/// Returns this thread's CPU time, from the nanosecond counter in `/proc/thread-self/schedstat` (proc(5)).
 pub(super) fn thread_cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     Duration::from_nanos(text.split(' ').next().unwrap().parse().unwrap())
@@ -256,7 +258,7 @@ pub(super) fn thread_cpu() -> Duration {
 #[tokio::test]
 async fn a_path_that_was_let_go_of_is_put_back_by_an_agent_that_was_restarted() {
     let paths = "paths:\n  cam1:\n    source: rtsp://127.0.0.1:9/cam1\n    sourceOnDemand: yes\n";
-    let Some(server) = RealServer::start("letting go of paths on the real MediaMTX", paths).await else { return };
+    let Some(server) = RealServer::start("removing paths on the real MediaMTX", paths).await else { return };
     let mediamtx = Arc::new(MediaMtx::new(settings(server.api)).unwrap());
     let dir = tempfile::tempdir().unwrap();
     let writer = Writer { node: "ing-1".parse().unwrap(), instance: None };
@@ -271,29 +273,29 @@ async fn a_path_that_was_let_go_of_is_put_back_by_an_agent_that_was_restarted() 
         let found = mediamtx.configuration(&cam1).await.unwrap();
         found.and_then(|json| serde_json::from_str::<serde_json::Value>(&json).ok())
     };
-    let before = configured().await.expect("of the file");
+    let before = configured().await.expect("the path is in the file");
 
     let first = start();
     first.set(vec![cam1.clone()]);
-    wait_for("cam1 has gone", async || configured().await.is_none()).await;
+    wait_for("cam1 to be removed", async || configured().await.is_none()).await;
 
-    // What a restart of MediaMTX does.
+    // Simulate a restart of MediaMTX, which brings the path back.
     mediamtx.put_path("add", &cam1, &before.to_string()).await.unwrap();
-    // MediaMTX shows it a moment later. Else `first` would still be at work, and write its file, when `second` is.
-    wait_for("cam1 is there again", async || configured().await.is_some()).await;
+    // Wait until MediaMTX lists the path. Otherwise `first` could still be writing its file when `second` starts.
+    wait_for("cam1 to reappear", async || configured().await.is_some()).await;
     first.check();
-    wait_for("cam1 has gone again", async || configured().await.is_none()).await;
+    wait_for("cam1 to be removed again", async || configured().await.is_none()).await;
 
     drop(first);
     let second = start();
     second.set(vec![cam1.clone()]);
     second.set(Vec::new());
-    wait_for("cam1 is back", async || configured().await.is_some()).await;
+    wait_for("cam1 to be restored", async || configured().await.is_some()).await;
     assert_eq!(configured().await.unwrap(), before);
-    wait_for("nothing is kept", async || !dir.path().join("paths.json").exists()).await;
+    wait_for("the state file to be deleted", async || !dir.path().join("paths.json").exists()).await;
 }
 
-/// Asks whoever connects for a login, and gives back what it says.
+/// Challenges the first client for credentials, and returns its `Authorization` header.
 async fn login(camera: TcpListener) -> String {
     let (socket, _) = camera.accept().await.unwrap();
     let (read, mut write) = socket.into_split();
@@ -310,12 +312,12 @@ async fn login(camera: TcpListener) -> String {
             write.write_all(answer.as_bytes()).await.unwrap();
         }
     }
-    panic!("it left without a login")
+    panic!("the client disconnected without sending credentials")
 }
 
 #[tokio::test]
 async fn mediamtx_tells_a_camera_user_and_password_as_they_stand_in_the_inventory() {
-    let Some(server) = RealServer::start("odd passwords on the real MediaMTX", ANY_PATH).await else { return };
+    let Some(server) = RealServer::start("unusual passwords on the real MediaMTX", ANY_PATH).await else { return };
     let mediamtx = MediaMtx::new(settings(server.api)).unwrap();
     for (user, password) in [
         ("viewer", "50%off"),

@@ -1,9 +1,11 @@
+//! Tests of the parsers for MediaMTX's API lists.
+
 use super::*;
 
-/// As v1.20.1 answered, one camera from ffmpeg; a reader put in by hand.
+/// A response from v1.20.1 with one camera published by ffmpeg. The reader entry was added afterwards.
 const PATHS: &str = r#"{"itemCount":1,"pageCount":1,"items":[{"name":"cam1","confName":"all_others","ready":true,"readyTime":"2026-11-23T15:22:33.817718012Z","available":true,"availableTime":"2026-11-23T15:22:33.817718012Z","online":true,"onlineTime":"2026-11-23T15:22:33.817722799Z","source":{"type":"rtspSession","id":"99a5feed-e9db-4679-97d9-820192c2d840"},"tracks":["H264"],"tracks2":[{"codec":"H264","codecProps":{"width":160,"height":120,"profile":"High 4:4:4 Predictive","level":"1"}}],"readers":[{"type":"rtspSession","id":"99a5feed-e9db-4679-97d9-820192c2d841"}],"inboundBytes":36069,"outboundBytes":17,"inboundFramesInError":0,"bytesReceived":36069,"bytesSent":17}]}"#;
 
-/// As v1.20.1 answered.
+/// A response from v1.20.1.
 const RTSP_SESSIONS: &str = r#"{"itemCount":1,"pageCount":1,"items":[{"id":"99a5feed-e9db-4679-97d9-820192c2d840","created":"2026-11-23T15:22:33.816577491Z","remoteAddr":"127.0.0.1:51396","state":"publish","path":"cam1","query":"","user":"","userAgent":"Lavf59.27.100","transport":"TCP","profile":"AVP","conns":["35ade8f2-30d0-4f5f-9792-c3e7e1b2b706"],"inboundBytes":36618,"inboundRTPPackets":39,"inboundRTPPacketsLost":0,"inboundRTPPacketsInError":0,"inboundRTPPacketsJitter":463.2980365283207,"inboundRTCPPackets":1,"inboundRTCPPacketsInError":0,"outboundBytes":0,"outboundRTPPackets":0,"outboundRTPPacketsReportedLost":0,"outboundRTPPacketsDiscarded":7,"outboundRTCPPackets":0,"bytesReceived":36618,"bytesSent":0,"rtpPacketsReceived":39,"rtpPacketsSent":0,"rtpPacketsLost":0,"rtpPacketsInError":0,"rtpPacketsJitter":463.2980365283207,"rtcpPacketsReceived":1,"rtcpPacketsSent":0,"rtcpPacketsInError":0}]}"#;
 
 #[test]
@@ -67,7 +69,7 @@ fn a_path_that_only_has_its_own_picture_is_not_available() {
         (path.available, path.available_since.map(|since| since.0 % 100_000))
     };
     assert_eq!(path(r#""online":false,"onlineTime":null"#), (false, Some(53_000)));
-    assert_eq!(path(r#""online":true,"onlineTime":"2026-11-23T15:22:40Z""#), (true, Some(60_000)), "its camera came");
+    assert_eq!(path(r#""online":true,"onlineTime":"2026-11-23T15:22:40Z""#), (true, Some(60_000)), "the camera is connected");
 }
 
 #[test]
@@ -78,7 +80,7 @@ fn an_hls_session_reads_though_it_has_no_state() {
     assert_eq!((session.state, session.outbound_bytes), (SessionState::Read, 9));
 }
 
-/// With the fields of v1.20.1 (internal/defs/api_moq.go): only browsers publish by it.
+/// The fixture follows `internal/defs/api_moq.go` in v1.20.1, because only browsers can publish over MoQ.
 #[test]
 fn who_publishes_by_moq_is_read_like_any_other_publisher() {
     let body = br#"{"itemCount":1,"pageCount":1,"items":[{"id":"a","remoteAddr":"127.0.0.1:1","state":"publish",
@@ -119,7 +121,7 @@ fn a_figure_that_is_missing_is_an_error_and_not_zero() {
 
 proptest::proptest! {
     #[test]
-    fn no_cut_or_changed_answer_makes_it_panic(cut in 0..PATHS.len(), at in 0..PATHS.len(), byte: u8) {
+    fn truncated_or_corrupt_response_does_not_panic(cut in 0..PATHS.len(), at in 0..PATHS.len(), byte: u8) {
         let mut body = PATHS.as_bytes().to_vec();
         body[at] = byte;
         let _ = parse_paths(&body);
@@ -139,7 +141,7 @@ fn which_streams_a_configuration_has_a_way_for_is_seen_by_its_sources() {
     assert_eq!(takes(of_a_distribution_node), Some(Takes { publishers: false, asks: [8700].into() }));
     let own = r#"{"name":"all_others","source":"publisher"}"#;
     assert_eq!(takes(own), Some(Takes { publishers: true, asks: [].into() }));
-    assert_eq!(takes(r#"{"name":"all_others"}"#), None, "it does not say");
+    assert_eq!(takes(r#"{"name":"all_others"}"#), None, "the source is not reported");
 }
 
 #[test]
@@ -154,5 +156,5 @@ fn where_it_records_is_said_by_its_paths() {
     let [fmp4, mpegts, off] = [path(true, "fmp4"), path(true, "mpegts"), path(false, "fmp4")];
     assert_eq!(recorded(&format!("{fmp4},{mpegts}")), Some(["/fmp4/%path/%s".to_owned()].into()));
     assert_eq!(recorded(&off), Some([].into()));
-    assert_eq!(recorded(r#"{"name":"a"}"#), None, "it does not say");
+    assert_eq!(recorded(r#"{"name":"a"}"#), None, "recording is not reported");
 }

@@ -1,3 +1,5 @@
+//! Tests of `Warmer` against the real MediaMTX and against misbehaving mock servers.
+
 use super::*;
 use crate::warm_reader::WarmReader;
 use mtxfleet_wire::{NodeId, StreamName};
@@ -11,13 +13,13 @@ fn warmer(rtsp: SocketAddr, credentials: Option<Credentials>) -> Warmer {
     Warmer::new(reading(rtsp, credentials))
 }
 
-/// Why `cam1` is not opened there without a login.
+/// Returns the error from opening `cam1` without credentials.
 async fn refusal(rtsp: SocketAddr) -> String {
     let opened = WarmReader::open(&reading(rtsp, None), &StreamName::new("cam1").unwrap()).await;
-    format!("{:#}", opened.err().expect("it is not opened"))
+    format!("{:#}", opened.err().expect("opening should fail"))
 }
 
-/// Bytes that the server has sent to the warmer's readers.
+/// Returns the number of bytes that the server has sent to the warm readers.
 async fn sent(api: &MediaMtx) -> u64 {
     let sessions = api.sample(&Clock::start()).await.unwrap().sessions;
     sessions.iter().filter(|s| s.query == "warm=d2" && s.state == SessionState::Read).map(|s| s.outbound_bytes).sum()
@@ -27,7 +29,7 @@ fn streams<const N: usize>(names: [&str; N]) -> Vec<StreamName> {
     names.map(|name| StreamName::new(name).unwrap()).to_vec()
 }
 
-/// An ingestion server, and a distribution server that pulls from it on demand and closes a path soon after use.
+/// Starts an ingestion server, and a distribution server that pulls from it on demand and closes unused paths quickly.
 async fn pair(what: &str) -> Option<(RealServer, RealServer)> {
     find("ffmpeg", what)?;
     let ingestion = RealServer::start(what, "paths:\n  all_others:\n").await?;
@@ -56,16 +58,16 @@ async fn a_stream_is_open_while_it_is_kept_warm_and_closes_afterwards() {
     let mut warmer = warmer(distribution.rtsp, None);
     warmer.set(streams(["cam1", "site/cam2", "cam1"]));
     wait_for("both streams warm", async || open("cam1").await && open("site/cam2").await).await;
-    wait_for("bytes thrown away", async || sent(&api).await > 20_000).await;
+    wait_for("data to be received", async || sent(&api).await > 20_000).await;
     let sample = api.sample(&clock).await.unwrap();
     let readers: Vec<_> = sample.sessions.iter().filter(|s| s.state == SessionState::Read).collect();
     assert_eq!(readers.len(), 2);
     assert!(readers.iter().all(|s| s.query == "warm=d2" && s.discarded_packets == 0), "{readers:?}");
     let before = readers.iter().find(|s| s.path == "cam1").unwrap().id.clone();
 
-    // One is no longer wanted; the other is not touched.
+    // Dropping one stream must not disturb the other.
     warmer.set(streams(["cam1"]));
-    wait_for("the unwanted path's end", async || {
+    wait_for("the dropped path to close", async || {
         api.sample(&clock).await.unwrap().paths.iter().all(|p| p.name != "site/cam2" || !p.available)
     })
     .await;
@@ -74,7 +76,7 @@ async fn a_stream_is_open_while_it_is_kept_warm_and_closes_afterwards() {
     assert_eq!(sample.sessions.iter().filter(|s| s.state == SessionState::Read).count(), 1);
 
     drop(warmer);
-    wait_for("the end of every path", async || api.sample(&clock).await.unwrap().paths.iter().all(|p| !p.available))
+    wait_for("all paths to close", async || api.sample(&clock).await.unwrap().paths.iter().all(|p| !p.available))
         .await;
 }
 
@@ -91,9 +93,9 @@ async fn a_stream_is_kept_warm_on_a_server_that_speaks_tls_only() {
     let (api, clock) = (MediaMtx::new(settings(distribution.api)).unwrap(), Clock::start());
     let (plain, tries) = rtsp_server_that_says(b"RTSP/1.0 400 Bad Request\r\n\r\n").await;
     let mut warmer = Warmer::new(WarmerSettings { tls_only_at: Arc::clone(&api.tls_only_at), ..reading(plain, None) });
-    // As after the start of an agent: nobody has looked yet.
+    // As just after an agent starts, no sample has revealed yet that the server requires TLS.
     warmer.set(streams(["cam1"]));
-    wait_for("a vain try", async || tries.load(Ordering::Relaxed) > 0).await;
+    wait_for("a failed attempt", async || tries.load(Ordering::Relaxed) > 0).await;
     api.sample(&clock).await.unwrap();
     wait_for("a warm stream", async || sent(&api).await > 20_000).await;
     let sample = api.sample(&clock).await.unwrap();
@@ -129,7 +131,7 @@ async fn the_fleets_credentials_open_a_guarded_stream() {
     let api = MediaMtx::new(settings(server.api)).unwrap();
     wait_for("a warm stream", async || sent(&api).await > 0).await;
     let refused = refusal(server.rtsp).await;
-    assert!(refused.starts_with("DESCRIBE was answered 401: set the fleet's credentials"), "{refused}");
+    assert!(refused.starts_with("DESCRIBE failed with status 401: set the fleet's credentials"), "{refused}");
 }
 
 #[tokio::test]
@@ -141,11 +143,11 @@ async fn no_more_streams_than_allowed_are_opened() {
     assert_eq!(warmer.kept.len(), 0);
 }
 
-/// Answers the first request with `answer`, then nothing; and counts its connections.
+/// Starts a server that sends `answer` to each connection's first request, and counts its connections.
 async fn rtsp_server_that_says(answer: &'static [u8]) -> (SocketAddr, Arc<AtomicUsize>) {
     let tries = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&tries);
-    // At the host that real servers have, too.
+    // Use the same host address as the real test servers.
     let listener = TcpListener::bind(free_address()).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -177,7 +179,7 @@ async fn an_answer_that_is_no_rtsp_is_a_failure_and_tried_again() {
     }
 }
 
-/// Of [`stream_for_ever`]: streams that play, and the bytes of all of them.
+/// The number of streams that [`stream_forever`] is playing. `SENT` counts their bytes.
 static PLAYING: AtomicUsize = AtomicUsize::new(0);
 static SENT: AtomicUsize = AtomicUsize::new(0);
 
@@ -215,7 +217,7 @@ async fn stream_for_ever(stream: tokio::net::TcpStream) {
 #[ignore = "a measurement: cargo test --release -p mtxfleet-mediamtx --lib cost_of_warming -- --ignored --nocapture"]
 async fn cost_of_warming() {
     let (told, address) = std::sync::mpsc::channel();
-    // In a thread of its own, so that this thread's CPU time is the agent's.
+    // The server runs in its own thread, so that this thread's CPU time is only the agent's.
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {

@@ -1,3 +1,5 @@
+//! Tests of the resolver between a real distribution MediaMTX and a real ingestion MediaMTX.
+
 use mtxfleet_mediamtx::{MediaMtx, MediaMtxSettings};
 use mtxfleet_node::server::sample::{Protocol, ServerSample, SessionState};
 use mtxfleet_sys::clock::Clock;
@@ -5,7 +7,7 @@ use mtxfleet_test_support::real_server::{RealServer, find, free_address};
 
 use super::*;
 
-/// A resolver, the distribution server whose only path asks it, and an ingestion server.
+/// A resolver, a distribution server that uses it as its only source, and an ingestion server.
 struct Site {
     resolver: Resolver,
     distribution: RealServer,
@@ -14,7 +16,7 @@ struct Site {
 }
 
 impl Site {
-    /// `None` where something is not installed.
+    /// Returns `None` if MediaMTX or ffmpeg is not installed.
     async fn start(what: &str) -> Option<Self> {
         Self::with(start(|limits| limits.hold = Duration::from_secs(8)).await, what).await
     }
@@ -23,7 +25,8 @@ impl Site {
         Self::of(resolver, what, "", "").await
     }
 
-    /// With more settings of the ingestion server, and the certificate that the other trusts.
+    /// `more` adds settings to the ingestion server. `trusts` is the certificate fingerprint that the distribution
+    /// server accepts.
     async fn of(resolver: Resolver, what: &str, more: &str, trusts: &str) -> Option<Self> {
         find("ffmpeg", what)?;
         let ingestion = RealServer::start(what, &format!("{more}paths:\n  all_others:\n")).await?;
@@ -42,7 +45,7 @@ impl Site {
         MediaMtx::new(settings).unwrap().sample(&self.clock).await.unwrap()
     }
 
-    /// The camera delivers.
+    /// Waits until the stream is available on the ingestion server.
     async fn is_published(&self, path: &str) {
         wait_for("the camera", async || {
             self.sample(&self.ingestion).await.paths.iter().any(|p| p.name == path && p.available)
@@ -50,7 +53,7 @@ impl Site {
         .await;
     }
 
-    /// A reader of the distribution server gets bytes.
+    /// Whether a reader of the distribution server is receiving data.
     async fn is_read(&self, path: &str) -> bool {
         let sample = self.sample(&self.distribution).await;
         sample.sessions.iter().any(|s| s.path == path && s.state == SessionState::Read && s.outbound_bytes > 10_000)
@@ -66,13 +69,13 @@ async fn a_reader_gets_media_from_the_owner_over_the_redirect() {
     let _reader = site.distribution.read("site/cam1");
     wait_for("media", async || site.is_read("site/cam1").await).await;
     assert_eq!(site.resolver.counters(), ResolverCounters { redirects: 1, ..Default::default() });
-    // The owner can tell the fleet's own pull from a viewer.
+    // The query string lets the owner distinguish the fleet's pull from a viewer.
     let sample = site.sample(&site.ingestion).await;
     let pull = sample.sessions.iter().find(|s| s.state == SessionState::Read).unwrap();
     assert_eq!(pull.query, "pull=d1");
 }
 
-/// While the cluster's key is replaced, the two servers have different certificates.
+/// During a rotation of the cluster key, the two servers have different certificates.
 #[tokio::test]
 async fn an_owner_is_read_through_tls_whether_or_not_mediamtx_trusts_its_certificate_and_never_with_another_one() {
     let (what, folder) = ("TLS between nodes", tempfile::tempdir().unwrap());
@@ -103,18 +106,18 @@ async fn an_owner_is_read_through_tls_whether_or_not_mediamtx_trusts_its_certifi
 
 #[tokio::test]
 async fn a_reader_who_came_before_its_owner_was_known_gets_media() {
-    let Some(site) = Site::start("a held question of the real MediaMTX").await else { return };
+    let Some(site) = Site::start("a held request from the real MediaMTX").await else { return };
     let _camera = site.ingestion.publish("cam1");
     site.is_published("cam1").await;
     let mut reader = site.distribution.read("cam1");
-    wait_for("a held question", async || site.resolver.counters().holding == 1).await;
+    wait_for("a held request", async || site.resolver.counters().holding == 1).await;
     site.resolver.set_owners(vec![owner("cam1", "i1", &site.ingestion.rtsp.to_string())]);
     wait_for("media", async || site.is_read("cam1").await).await;
     assert!(!reader.has_ended());
     assert_eq!(site.resolver.counters(), ResolverCounters { redirects: 1, held: 1, ..Default::default() });
 }
 
-/// MediaMTX tries again after 5 s when an owner lacks a stream.
+/// A premature redirect would make MediaMTX wait 5 s before it retries.
 #[tokio::test]
 async fn a_reader_who_comes_back_while_its_camera_restarts_is_sent_once() {
     let Some(site) = Site::start("a camera that restarts, at the real MediaMTX").await else { return };
@@ -124,9 +127,9 @@ async fn a_reader_who_comes_back_while_its_camera_restarts_is_sent_once() {
     let mut first = site.distribution.read("cam1");
     wait_for("media", async || site.is_read("cam1").await).await;
     drop(camera);
-    wait_for("the cut", async || first.has_ended()).await;
+    wait_for("the reader to be disconnected", async || first.has_ended()).await;
     let mut back = site.distribution.read("cam1");
-    wait_for("a held question", async || site.resolver.counters().holding == 1).await;
+    wait_for("a held request", async || site.resolver.counters().holding == 1).await;
     let _camera = site.ingestion.publish("cam1");
     wait_for("media again", async || site.is_read("cam1").await).await;
     assert!(!back.has_ended());
@@ -136,19 +139,19 @@ async fn a_reader_who_comes_back_while_its_camera_restarts_is_sent_once() {
 #[tokio::test]
 async fn its_own_stream_never_loops() {
     let Some(site) = Site::start("a loop of the real MediaMTX").await else { return };
-    // The distribution node's own address, under another node's name, as a wrong report would give it; the address
-    // that the resolver knows as its own is another, so that only the node id is left to see it by.
+    // Simulate a wrong report that names the distribution node as the owner. The address differs from the one that the
+    // resolver knows as its own, so only the node ID reveals the loop.
     site.resolver.set_owners(vec![owner("cam1", "d1", &site.distribution.rtsp.to_string())]);
     let mut reader = site.distribution.read("cam1");
-    wait_for("a held question", async || site.resolver.counters().holding == 1).await;
-    wait_for("its end", async || site.resolver.counters().own >= 1).await;
-    wait_for("the reader's end", async || reader.has_ended()).await;
+    wait_for("a held request", async || site.resolver.counters().holding == 1).await;
+    wait_for("the hold to time out", async || site.resolver.counters().own >= 1).await;
+    wait_for("the reader to exit", async || reader.has_ended()).await;
     let counters = site.resolver.counters();
     assert_eq!(counters.redirects, 0);
-    assert!(counters.held <= 3, "asked again and again: {counters:?}");
+    assert!(counters.held <= 3, "MediaMTX should not retry in a loop: {counters:?}");
 }
 
-/// MediaMTX ends a source from which nothing comes for 10 s.
+/// MediaMTX closes a source that sends nothing for 10 s.
 #[tokio::test]
 async fn a_reader_who_comes_long_before_a_keyframe_is_not_cut_off_where_streams_are_relayed() {
     let Some(site) = Site::with(relaying::relaying(10, |_| {}).await, "keyframes that are far apart").await else {

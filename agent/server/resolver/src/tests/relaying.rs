@@ -1,4 +1,4 @@
-//! Streams served instead of redirected: what the relay itself does is tested where it is; here it is who gets to it.
+//! Tests of which requests the resolver passes to the relay. The relay itself is tested in `mtxfleet-fanout`.
 
 use super::*;
 
@@ -10,7 +10,7 @@ pub(super) async fn relaying(max_streams: usize, change: impl FnOnce(&mut Resolv
     resolver
 }
 
-/// An owner's server that takes connections, and answers nothing.
+/// Starts a mock owner that accepts connections and never responds.
 async fn mute() -> (tokio::net::TcpListener, String) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap().to_string();
@@ -30,7 +30,7 @@ async fn a_question_about_an_owned_stream_is_answered_by_reading_it_as_a_pull_of
     assert!(asked.contains("/site/cam1?pull=d1&leg="), "{asked}");
     assert_eq!(resolver.counters(), ResolverCounters { relayed: 1, ..Default::default() });
     resolver.relay(None);
-    assert!(resolver.carries_streams() && resolver.relayed().is_none(), "what is served goes on");
+    assert!(resolver.carries_streams() && resolver.relayed().is_none(), "existing relayed streams should continue");
 }
 
 #[tokio::test]
@@ -38,7 +38,7 @@ async fn a_stream_without_an_owner_is_held_and_given_up_as_without_a_relay() {
     let resolver = relaying(10, |_| {}).await;
     assert!(ask(&mut connect(&resolver).await, &describe("cam1")).await.starts_with("RTSP/1.0 404 Not Found"));
     assert_eq!(resolver.counters(), ResolverCounters { unknown: 1, held: 1, ..Default::default() });
-    // Nor is this node ever read from, whatever it is called.
+    // The relay never reads from this node either, under any of its names.
     let itself = resolver.local_addr().to_string();
     resolver.set_owners(vec![
         owner("a", "d1", "127.10.0.1:1"),
@@ -66,7 +66,7 @@ async fn streams_beyond_the_limit_are_redirected() {
     let found = ask(&mut connect(&resolver).await, &describe("c")).await;
     assert!(found.contains(&format!("\r\nLocation: rtsp://{at}/c?pull=d1\r\n")), "{found}");
     assert_eq!(resolver.counters().relay_full, 1);
-    // They do not count as questions, of which there may be fewer.
+    // Relayed connections do not count towards the resolver's connection limit.
     drop(relayed);
 }
 
@@ -76,7 +76,7 @@ async fn a_stream_of_an_owner_that_speaks_tls_only_is_redirected() {
     resolver.set_owners(vec![through_tls("cam1", "i1", "127.10.0.1:8322")]);
     let found = ask(&mut connect(&resolver).await, &describe("cam1")).await;
     assert!(found.contains("\r\nLocation: rtsps://127.10.0.1:8322/cam1?pull=d1\r\n"), "{found}");
-    // It cannot be reached, and is waited for first.
+    // The owner is unreachable, so the request is held first.
     assert_eq!(resolver.counters(), ResolverCounters { redirects: 1, held: 1, ..Default::default() });
 }
 
@@ -92,7 +92,7 @@ async fn garbage_is_refused_before_and_after_a_stream_is_relayed() {
     let mut client = connect(&resolver).await;
     let mut bytes = describe("cam1").into_bytes();
     bytes.extend(std::iter::repeat_n(b'x', 100_000));
-    // It may be closed before all is written.
+    // The server may close the connection before everything is written.
     let _ = client.write_all(&bytes).await;
     while !is_closed(&mut client).await {}
 }

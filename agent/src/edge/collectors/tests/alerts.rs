@@ -1,4 +1,5 @@
-//! Alert rules and the dashboard ask for what agents export, and each alert has its place in the runbook.
+//! Checks that the alert rules and the dashboard query only metrics that agents export, and that each alert links to
+//! its documentation.
 
 use regex_lite::Regex;
 
@@ -8,7 +9,7 @@ const RULES: &str = include_str!("../../../../../docs/ref/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../../docs/ref/dashboard.json");
 const HEALTH: &str = include_str!("../../../../../docs/guide/health.md");
 
-/// What of `text` no agent exports: names, and labels or values in selectors.
+/// Returns the metric names and label matchers in `text` that do not appear in `exported`.
 fn not_exported(text: &str, exported: &str) -> Vec<String> {
     let selector = Regex::new(r#"(mtxfleet_[a-z_]+)(?:\{([^}]*)\})?"#).expect("valid");
     let matcher = Regex::new(r#"([a-z]+)[=!]~?"([^"]*)""#).expect("valid");
@@ -43,7 +44,7 @@ async fn every_rule_and_panel_asks_for_what_agents_export() {
     let queries: Vec<&str> = targets.map(|target| target["expr"].as_str().expect("a query")).collect();
     assert!(queries.len() >= panels.len());
     let of_fleet = r#"and on (job, instance) mtxfleet_node_info{cluster="$fleet"}"#;
-    assert!(queries.iter().all(|query| query.contains(of_fleet)), "fleets are added up: {queries:#?}");
+    assert!(queries.iter().all(|query| query.contains(of_fleet)), "a query mixes several fleets: {queries:#?}");
     let queries = queries.join("\n").replace("$fleet", "test");
     assert_eq!(not_exported(&queries, &exported), [] as [&str; 0], "docs/ref/dashboard.json");
     let wrong = r#"mtxfleet_problem > 0 or mtxfleet_problems{problem=~"node_dead|node_deaf"} > 0"#;
@@ -60,10 +61,10 @@ fn every_alert_has_its_place_in_the_runbook() {
             assert!(rule.contains("expr: mtxfleet:problems{"), "{name} has no such label");
             assert!(
                 !rule.contains("        for:") && rule.contains("keep_firing_for: 1m"),
-                "{name} comes late, or flaps"
+                "{name} would fire late or flap"
             );
         } else {
-            assert!(place == "health.md#alerts" && HEALTH.contains("\n## Alerts\n"), "{name}: {place} is no heading");
+            assert!(place == "health.md#alerts" && HEALTH.contains("\n## Alerts\n"), "{name}: {place} is not a heading");
             assert!(HEALTH.contains(&format!("| `{name}` |")), "{name} is not in the runbook");
         }
     }

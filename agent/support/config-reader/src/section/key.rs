@@ -1,7 +1,7 @@
-//! One key of a section: read by its kind, checked against its range, and entered into the reference.
+//! Reads one key of a section. Each method parses a value type, checks its range, and adds the key to the reference.
 //!
-//! Where an error is noted, each way to read it gives what it would without the key: the default, or `None`; a list lacks its wrong
-//! items. [`Section::are_good`] tells such a fallback from a value.
+//! On an error, a method returns the same as for an unset key: the default or `None`. A list omits its invalid items.
+//! Use [`Section::are_valid`] to tell such a fallback from a real value.
 
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
@@ -15,12 +15,12 @@ use crate::reference::{KeyEntry, Unset};
 use crate::units;
 
 #[derive(Debug, Clone, Copy)]
-#[must_use = "a key is known once it is read"]
+#[must_use = "a key only counts as known once it is read"]
 pub struct Key<'s, 'a> {
     pub(super) section: &'s Section<'a>,
     pub(super) name: &'static str,
     meaning: &'s str,
-    /// A default in words.
+    /// A description of the default, if it is not a fixed value.
     otherwise: Option<&'s str>,
 }
 
@@ -29,23 +29,23 @@ impl<'s, 'a> Key<'s, 'a> {
         Self { section, name, meaning, otherwise: None }
     }
 
-    /// What holds without it, in words, where that depends on the machine or on other keys.
+    /// Describes a default that depends on the machine or on other keys.
     pub const fn otherwise(self, words: &'s str) -> Self {
         Self { otherwise: Some(words), ..self }
     }
 
-    /// A text that `parse` makes sense of, with a default, which must be valid.
+    /// Reads a string and parses it with `parse`. The default must be valid.
     pub fn text<T>(self, default: &str, parse: impl Fn(&str) -> Result<T, String>) -> T {
         self.enter(Unset::Default, || (format!("{default:?}"), String::new()));
         self.text_or(default, parse)
     }
 
-    /// A text that must be there; `example` is shown when it is not.
+    /// Reads a required string. The error for a missing key shows `example`.
     pub fn required<T>(self, example: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
         self.enter(Unset::Required, || such_as(format!("{example:?}")));
         let value = self.parsed(None, example, parse);
         if !self.section.has(self.name) {
-            self.section.absent_key(self.name, &format!("is missing; write for example {} = {example:?}", self.name));
+            self.section.absent_key(self.name, &format!("is missing; set it, for example {} = {example:?}", self.name));
         }
         value
     }
@@ -55,7 +55,7 @@ impl<'s, 'a> Key<'s, 'a> {
         self.parsed(None, example, parse)
     }
 
-    /// One of a few words; the first is the default.
+    /// Reads one of a fixed set of strings. The first choice is the default.
     pub fn choice<T: Copy>(self, choices: &[(&str, T)]) -> T {
         self.enter(Unset::Default, || one_of(choices));
         self.text_or(choices[0].0, |text| find(text, choices))
@@ -79,14 +79,14 @@ impl<'s, 'a> Key<'s, 'a> {
             value if (least..=most).contains(&value) => Ok(value),
             _ => {
                 let (low, high) = (units::show_duration(least), units::show_duration(most));
-                Err(format!("{text:?} is out of range; give {low} to {high}"))
+                Err(format!("{text:?} is out of range; use {low} to {high}"))
             }
         })
     }
 
     pub fn bitrate(self, default: &str) -> Bitrate {
         self.text(default, |text| {
-            units::bitrate(text).and_then(|rate| if rate.0 > 0 { Ok(rate) } else { Err("must be over 0".to_owned()) })
+            units::bitrate(text).and_then(|rate| if rate.0 > 0 { Ok(rate) } else { Err("must be greater than 0".to_owned()) })
         })
     }
 
@@ -120,22 +120,23 @@ impl<'s, 'a> Key<'s, 'a> {
         self.any_number(None, range)
     }
 
-    /// A list of texts, empty where it is absent; every wrong item is named.
+    /// Reads a list of strings, which is empty if the key is unset. Each invalid item gets its own error.
     pub fn list<T>(self, example: &[&str], parse: impl Fn(&str) -> Result<T, String>) -> Vec<T> {
         self.enter(Unset::Nothing, || such_as(format!("{example:?}")));
         let Some(value) = self.value(Some("[]")) else { return Vec::new() };
         let DeValue::Array(items) = value.get_ref() else {
-            let problem = format!("is {}; write a list such as [\"a\", \"b\"]", kind(value.get_ref()));
+            let problem = format!("is {}; expected a list such as [\"a\", \"b\"]", kind(value.get_ref()));
             return self.wrong(value, problem).unwrap_or_default();
         };
         let item = |item: &Spanned<DeValue<'_>>| match item.get_ref() {
             DeValue::String(text) => self.accept(item.span(), parse(text)),
-            other => self.wrong(item, format!("holds {}; write texts in quotes", kind(other))),
+            other => self.wrong(item, format!("contains {}; expected quoted strings", kind(other))),
         };
         items.iter().filter_map(item).collect()
     }
 
-    /// `shown`: a value as TOML has it, which is the default where there is one, and what else may stand there. The first entry counts.
+    /// Adds the key to the reference, unless it is already there. `shown` returns the default or example in TOML
+    /// syntax, and a description of the allowed values.
     fn enter(&self, unset: Unset, shown: impl FnOnce() -> (String, String)) {
         self.section.entry(|section| {
             if section.keys.iter().all(|key| key.name != self.name) {
@@ -152,12 +153,12 @@ impl<'s, 'a> Key<'s, 'a> {
         });
     }
 
-    /// A key that stands there with its `default` is compared like one that does not.
+    /// Returns the key's value and records it for comparison. An explicit `default` compares equal to an unset key.
     fn value(&self, default: Option<&str>) -> Option<&'a Spanned<DeValue<'a>>> {
         self.section.known.borrow_mut().push(self.name);
         let value = self.section.written(self.name);
         let written = value.map(|value| plain(value.get_ref()));
-        // Nobody can write a zero.
+        // A NUL character marks an unset key, because no real value contains one.
         self.section.note(self.name, written.as_deref().or(self.otherwise).or(default).unwrap_or("\0"));
         value
     }
@@ -171,8 +172,8 @@ impl<'s, 'a> Key<'s, 'a> {
         let value = self.value(default)?;
         match value.get_ref() {
             DeValue::String(text) => self.accept(value.span(), parse(text)),
-            // Not repeated: it may be a password.
-            other => self.wrong(value, format!("is {}; write a text in quotes, for example {example:?}", kind(other))),
+            // Do not quote the value, because it may be a password.
+            other => self.wrong(value, format!("is {}; expected a quoted string, for example {example:?}", kind(other))),
         }
     }
 
@@ -180,7 +181,7 @@ impl<'s, 'a> Key<'s, 'a> {
         let value = self.value(default)?;
         match value.get_ref() {
             DeValue::Boolean(flag) => Some(*flag),
-            other => self.wrong(value, format!("is {}; write true or false, without quotes", kind(other))),
+            other => self.wrong(value, format!("is {}; expected true or false, without quotes", kind(other))),
         }
     }
 
@@ -211,7 +212,7 @@ impl<'s, 'a> Key<'s, 'a> {
             return Some(number);
         }
         let (written, least, most) = (describe(value.get_ref()), range.start(), range.end());
-        self.wrong(value, format!("{written} does not do; write {what} from {least} to {most}, without quotes"))
+        self.wrong(value, format!("{written} is not valid; expected {what} from {least} to {most}, without quotes"))
     }
 
     fn accept<T>(&self, span: Range<usize>, parsed: Result<T, String>) -> Option<T> {
@@ -236,5 +237,5 @@ fn one_of<T>(choices: &[(&str, T)]) -> (String, String) {
 fn find<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
     let names: Vec<String> = choices.iter().map(|(name, _)| format!("{name:?}")).collect();
     let found = choices.iter().find(|(name, _)| *name == text).map(|(_, value)| *value);
-    found.ok_or_else(|| format!("{text:?} is not known; write {}", names.join(" or ")))
+    found.ok_or_else(|| format!("{text:?} is not valid; use {}", names.join(" or ")))
 }

@@ -1,4 +1,4 @@
-//! Secrets, which may stand in files of their own.
+//! Reads secrets, which can be set inline or in a separate file.
 
 use std::io::Read as _;
 use std::path::Component;
@@ -8,7 +8,8 @@ use mtxfleet_wire::text_of;
 use super::{Key, Section};
 
 impl Key<'_, '_> {
-    /// A secret in the file itself, or the first line of the file named under `file_key`; not both.
+    /// Reads a secret from this key, or from the first line of the file that `file_key` names. Setting both is an
+    /// error.
     pub fn secret<T>(
         self,
         file_key: &'static str,
@@ -20,7 +21,7 @@ impl Key<'_, '_> {
         here.or(from_file)
     }
 
-    /// The same where several may be good: a text or a list of them, or each line of the file.
+    /// Like [`Self::secret`], but allows several values: a string or a list inline, or one value per line in the file.
     pub fn secrets<T>(
         self,
         file_key: &'static str,
@@ -33,8 +34,8 @@ impl Key<'_, '_> {
         } else {
             self.optional(example, &parse).into_iter().collect()
         };
-        let from_file = self.in_file(file_key, "a file with one on each line", |lines| {
-            // A remark may follow the first.
+        let from_file = self.in_file(file_key, "a file with one value per line", |lines| {
+            // Ignore invalid lines after the first, because they may be comments.
             let parsed = lines.iter().map(|line| parse(line)).enumerate();
             parsed.filter(|(at, one)| *at == 0 || one.is_ok()).map(|(_, one)| one).collect::<Result<Vec<T>, _>>()
         });
@@ -48,35 +49,35 @@ impl Key<'_, '_> {
         parse: impl Fn(&[String]) -> Result<T, String>,
     ) -> Option<T> {
         let Self { section, name, .. } = self;
-        let meaning = format!("Instead of `{name}`: {what}.");
+        let meaning = format!("Alternative to `{name}`: {what}.");
         let value = section.key(file_key, &meaning).optional("/etc/mtxfleet/secret", |file| {
             parse(&section.secret_lines(file_key, file)?).map_err(|problem| format!("its content {problem}"))
         });
         if section.has(name) && section.has(file_key) {
-            section.refuse(file_key, format!("stands beside {name}; keep one of the two"));
+            section.refuse(file_key, format!("cannot be used together with {name}; remove one of them"));
         }
         value
     }
 }
 
 impl Section<'_> {
-    /// At least one, and the first is the file's first.
+    /// Returns the non-empty lines of a secret file. The file's first line must not be empty.
     fn secret_lines(&self, key: &str, name: &str) -> Result<Vec<String>, String> {
         let mut bytes = Vec::new();
         let folder = &self.reader.folder;
         let path = folder.join(name);
         let is_inside = || path.starts_with(folder) && !path.components().any(|part| part == Component::ParentDir);
         if self.reader.is_confined && !is_inside() {
-            return Err(format!("{name:?} lies outside of {}; move it there", folder.display()));
+            return Err(format!("{name:?} is outside {}; move the file into that directory", folder.display()));
         }
-        // Bounded: a wrong name may be a device that never ends.
+        // Limit the read, because a wrong path may name an endless device.
         let text = std::fs::File::open(&path)
             .and_then(|file| file.take(4096).read_to_end(&mut bytes))
             .and_then(|_| text_of(bytes))
-            .map_err(|error| format!("{} cannot be read: {error}; make it, readable to the agent", path.display()))?;
-        // A full disk or a power cut leaves such files; nobody's secret is empty for that.
+            .map_err(|error| format!("cannot read {}: {error}; create the file and make it readable by the agent", path.display()))?;
+        // A full disk or a power failure can leave an empty file, which must not become an empty secret.
         if text.lines().next().is_none_or(|line| line.trim().is_empty()) {
-            return Err(format!("{} begins with an empty line; write it anew", path.display()));
+            return Err(format!("the first line of {} is empty; write the secret to the file again", path.display()));
         }
         self.note(key, &text);
         Ok(text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect())

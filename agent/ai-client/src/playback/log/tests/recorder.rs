@@ -1,5 +1,6 @@
-//! What MediaMTX's recorder makes of a camera (`internal/recorder`, 1.20.1): a frame is written when the next one has come, in
-//! parts; where the camera's time is 5 s from the clock the run ends, and another one begins 2 s later, at a keyframe.
+//! A model of MediaMTX's recorder (`internal/recorder`, version 1.20.1). Frames are written in parts, and each frame
+//! only after the next has arrived. If the camera's time drifts by 5 s, the run ends, and a new run starts at a
+//! keyframe 2 s later.
 
 use std::time::Duration;
 
@@ -9,16 +10,16 @@ const PART: Duration = Duration::from_millis(200);
 const DRIFT: f64 = 5.0;
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// A frame in a file.
+/// A frame in a recording file.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Written {
     pub shot: Shot,
     pub ticks: i64,
     pub decoded: i64,
     pub part: u64,
-    /// When it was taken, as the file says it: when its segment began, and what the camera has counted since.
+    /// The capture time according to the file: the segment's start plus the camera time elapsed since.
     pub wall: Duration,
-    /// When it can be read.
+    /// The time at which the frame becomes readable.
     pub at: Duration,
 }
 
@@ -30,10 +31,10 @@ pub(super) struct File {
     pub frames: Vec<Written>,
 }
 
-/// The files of one node that has the camera for some of its frames.
+/// Returns the files that a node records while it receives `frames`.
 pub(super) fn record(node: &str, habits: &Habits, frames: std::ops::Range<usize>, segment: Duration) -> Vec<File> {
     let mut files: Vec<File> = Vec::new();
-    // Counted from when this node got the camera.
+    // Timestamps count from the node's first frame.
     let begin = habits.shot(frames.start);
     let step = RATE as f64 / habits.stamped;
     let decoded = |shot: &Shot| ((shot.number - begin.number) as f64 * step) as i64 + odd(shot, &begin, habits);
@@ -65,7 +66,7 @@ pub(super) fn record(node: &str, habits: &Habits, frames: std::ops::Range<usize>
                 Some(first) => first.part + 1,
                 None => 1,
             };
-        // Nanoseconds and back lose a tick.
+        // Converting to nanoseconds and back can be one tick off.
         let ticks = shot.time - begin.time + (shot.number % 3) as i64 - 1;
         let since = decoded(&shot) - file.frames.first().map_or(decoded(&shot), |first| first.decoded);
         let wall = file.start + Duration::from_secs_f64(since.max(0) as f64 / RATE as f64);
@@ -73,7 +74,7 @@ pub(super) fn record(node: &str, habits: &Habits, frames: std::ops::Range<usize>
     }
     for file in &mut files {
         for part in file.frames.chunk_by_mut(|before, after| before.part == after.part) {
-            // A frame is written when the next one has come, and a part when that is written.
+            // A part becomes readable when the frame after it is written, which requires one further frame.
             let last = part.iter().map(|written| written.shot.number).max().unwrap_or_default();
             part.iter_mut().for_each(|written| written.at = habits.shot(last + 2).sent);
         }

@@ -1,4 +1,5 @@
-//! What must hold in every schedule. The judge sees the truth: who runs, who is stopped, who is cut off from whom.
+//! The invariants that must hold in every simulated fault schedule. The checker knows the true state: which nodes run,
+//! which are stopped and which are partitioned.
 
 use mtxfleet_wire::Liveness;
 
@@ -6,17 +7,17 @@ use super::schedule::{MS, Micros, SECOND, Weather};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Invariant {
-    /// Who crashed, was stopped or is cut off is suspected by every node that runs, and stays so.
+    /// Every running node suspects a crashed, stopped or partitioned node, and keeps suspecting it.
     SilenceIsSuspectedByAll,
-    /// And is dead to all of them soon after, where another can confirm it.
+    /// Every running node soon declares such a node dead, if another node can confirm it.
     SilenceIsConfirmedByAll,
-    /// Who runs and is reached is soon taken for alive again by all.
+    /// Every node soon sees a running, reachable node as alive again.
     LifeIsSeenByAll,
-    /// Nobody is dead to anyone that was not silent to it for at least three seconds, and until just now.
+    /// A node is declared dead only if it was unreachable for at least three seconds, until very recently.
     NobodyDiesAlive,
-    /// Who is cut off from all others judges nobody.
+    /// An isolated node declares no other node dead.
     AloneJudgesNobody,
-    /// Never is half of a view dead when less than half is.
+    /// No node sees more than half of the fleet as dead unless that many nodes really were unreachable.
     HalfIsNeverDeadByMistake,
 }
 
@@ -27,7 +28,7 @@ pub struct Broken {
     pub what: String,
 }
 
-/// How long each may take.
+/// The time limits for suspecting a node, confirming its death and seeing it alive again.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
     pub suspected: Micros,
@@ -35,13 +36,14 @@ pub struct Bounds {
     pub cleared: Micros,
 }
 
-/// When more than a quarter of all is silent at once, nobody is judged in haste.
+/// The extra time allowed when more than a quarter of the fleet is unresponsive, because the detector then slows down.
 const STRAINED: Micros = 4 * SECOND;
-/// A node that nobody had heard is given longer.
+/// The extra time allowed for a node that was never seen alive.
 const UNHEARD: Micros = 35 * SECOND;
-/// A pause in a silence that is too short to hear anybody in.
+/// A gap between two outages that is shorter than this is too brief to be noticed.
 const UNNOTICED: Micros = SECOND;
-/// Silent for less, nobody may be taken for dead: a stall of a second, with room for what went before it.
+/// A node that is unreachable for less than this must not be declared dead. It covers a one-second stall plus earlier
+/// delays.
 pub const STALL: Micros = 3 * SECOND;
 
 impl Bounds {
@@ -57,7 +59,7 @@ impl Bounds {
     }
 }
 
-/// What is true of one node for another, and since when.
+/// Whether one node can really reach another, and since when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Truth {
     Reached { since: Micros },
@@ -67,7 +69,7 @@ pub enum Truth {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pair {
     pub truth: Truth,
-    /// The last silence that ended, as begin and end.
+    /// The start and end of the last completed outage.
     pub last_silence: Option<(Micros, Micros)>,
 }
 
@@ -90,13 +92,13 @@ impl Pair {
         };
     }
 
-    /// Whether a verdict of death can be right now.
+    /// Whether it could be correct to consider the node dead now.
     pub fn may_be_dead(&self, now: Micros, bounds: Bounds) -> bool {
         let is_silent = matches!(self.truth, Truth::Silent { since } if now >= since + STALL);
         is_silent || self.last_silence.is_some_and(|(from, to)| to >= from + STALL && now <= to + bounds.cleared)
     }
 
-    /// What of this verdict is wrong, `calm_since` nothing else changed for either of them.
+    /// Returns the invariant that `liveness` violates, if any. Nothing has changed for either node since `calm_since`.
     pub fn judge(
         &self,
         now: Micros,

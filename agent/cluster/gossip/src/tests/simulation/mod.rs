@@ -1,9 +1,9 @@
-//! The detector on virtual time, over seeded schedules of crashes, stops, splits, loss and starvation, with its invariants
-//! judged ten times a second.
+//! Simulates the failure detector in virtual time with seeded schedules of crashes, stops, partitions, packet loss and
+//! CPU starvation. The invariants are checked ten times a second.
 //!
-//! `MTXFLEET_DETECTOR_NODE_SECONDS=10000000 cargo test --release -p mtxfleet-gossip --lib simulation -- --nocapture` runs long;
-//! `MTXFLEET_DETECTOR_FIRST=...` takes other seeds than 0 and up; `MTXFLEET_DETECTOR_SEED=...` runs one schedule again, and
-//! shows what happened in it.
+//! For a long run, use `MTXFLEET_DETECTOR_NODE_SECONDS=10000000 cargo test --release -p mtxfleet-gossip --lib
+//! simulation -- --nocapture`. `MTXFLEET_DETECTOR_FIRST` sets the first seed. `MTXFLEET_DETECTOR_SEED` replays one
+//! schedule and prints its log.
 
 mod invariants;
 mod process;
@@ -17,18 +17,18 @@ use invariants::{Broken, Invariant};
 use schedule::{SECOND, Weather};
 use world::{Defect, Outcomes, World};
 
-/// Run by each `make test`.
+/// The number of node-seconds that `make test` simulates.
 const NODE_SECONDS: u64 = 8_000;
-/// A defect must be found within so many schedules.
+/// Each injected defect must be detected within about this many schedules.
 const TRIES: u64 = 50;
 
 fn variable(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} has to be a number and is {text:?}")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, but is {text:?}")))
 }
 
-/// Runs schedules from this seed on, on all cores, until so many node-seconds have passed, or one breaks something. Gives what
-/// was seen, by weather, the seed after the last, and the first that broke.
+/// Runs schedules on all cores, starting at seed `first`, until `node_seconds` have been simulated or an invariant is
+/// violated. Returns the outcomes for each kind of conditions, the next unused seed and the first violation.
 fn run(first: u64, node_seconds: u64, defect: Option<Defect>) -> ([Outcomes; 3], u64, Option<(u64, Broken)>) {
     let (next, passed, found) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(u64::MAX));
     let seen = Mutex::new(<[Outcomes; 3]>::default());
@@ -66,7 +66,7 @@ impl Outcomes {
     }
 }
 
-/// Median, 99th percentile and longest, in seconds.
+/// Formats the median, the 99th percentile and the maximum, in seconds.
 fn spread(times: &mut [u64]) -> String {
     times.sort_unstable();
     let at = |share: f64| {
@@ -96,8 +96,8 @@ fn whatever_fails_silence_is_noticed_by_all_and_nobody_dies_alive() {
     println!("seeds {first} to {}: every invariant held", next - 1);
     for (weather, seen) in [Weather::Calm, Weather::Lossy, Weather::Starved].into_iter().zip(&mut seen) {
         println!(
-            "{weather:?}: {} node-seconds, {} crashes, {} times somebody that lives was suspected by one; a crash alone \
-             was suspected by all after (p50 / p99 / max) {}, dead to all after {}",
+            "{weather:?}: {} node-seconds, {} crashes, {} false suspicions; a single crash was suspected by \
+             all nodes after (p50 / p99 / max) {} and declared dead by all after {}",
             seen.node_micros / SECOND,
             seen.crashes,
             seen.suspicions,
@@ -109,7 +109,7 @@ fn whatever_fails_silence_is_noticed_by_all_and_nobody_dies_alive() {
 
 #[test]
 fn each_defect_is_found_by_its_invariant() {
-    // With the schedule that begins the search: the first that found it.
+    // Each search starts at the first seed that is known to expose the defect.
     let expected = [
         (3, Defect::OneIsBlind, &[Invariant::SilenceIsSuspectedByAll][..]),
         (0, Defect::ReportsAreLost, &[Invariant::SilenceIsConfirmedByAll]),

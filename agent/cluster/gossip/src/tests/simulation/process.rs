@@ -1,5 +1,5 @@
-//! One agent's gossip on virtual time: what chitchat does, cut down to heartbeats and reports, with the real detector and
-//! the real verdicts on top of it.
+//! One simulated agent. A reduced model of chitchat spreads heartbeats and reports, and the real failure detector and
+//! fleet view run on top of it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,31 +16,31 @@ use super::super::probe::{Probe, Received, Subject};
 use super::super::seal::Sender;
 use super::schedule::{MS, Micros, SECOND};
 
-/// As an agent's defaults are.
+/// These intervals match the agent's defaults.
 pub const ROUND: Micros = 200 * MS;
 pub const LOOK: Micros = 100 * MS;
 pub const REPORT: Micros = SECOND;
 const DEAD_AFTER: Duration = Duration::from_secs(4);
-/// As chitchat's.
+/// The number of gossip partners per round, as in chitchat.
 const PARTNERS: usize = 3;
-/// In chitchat's place, which says by phi with whom it gossips.
+/// A peer remains a gossip partner for this long after its last heartbeat. This replaces chitchat's phi.
 const PARTNER_FOR: Micros = 2 * SECOND;
-/// One round in so many brings news that only this node has heard yet.
+/// One round in this many carries an update that wakes this node from the idle mode.
 const NEWS_IN: u64 = 200;
 pub const SEEDS: usize = 3;
-/// As the seeder's.
+/// The same value as in the seeder.
 const ROUNDS_BETWEEN_SEEDS: u32 = 10;
-/// How often the peers are passed on, as `report_peers` does it.
+/// The intervals at which `report_peers` sends the peer list.
 const FIGURES_EVERY: Micros = SECOND;
 const WATCHED_EVERY: Micros = 250 * MS;
 
-/// What one node knows of another.
+/// What one node knows about another.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PeerState {
-    /// Which start; 0: it was never heard of.
+    /// The peer's generation, or 0 if the peer is unknown.
     pub life: u32,
     pub heartbeat: u32,
-    /// Number of its report.
+    /// The sequence number of the peer's latest report.
     pub report: u32,
 }
 
@@ -54,7 +54,7 @@ pub enum Message {
     Probe(Sender, Probe),
 }
 
-/// Whom each node's reports suspect, by number.
+/// The suspects in each report, indexed by node and report number.
 pub type Reports = Vec<Vec<Rc<[NodeId]>>>;
 
 pub struct Process {
@@ -68,7 +68,7 @@ pub struct Process {
     passed_on_at: Micros,
     pending: bool,
     begun: u64,
-    /// What it makes of each of the others; `None` of whom it has not heard.
+    /// This node's view of each node's liveness, or `None` for unknown nodes.
     pub verdicts: Vec<Option<Liveness>>,
     pub out: Vec<(usize, Message)>,
 }
@@ -103,8 +103,8 @@ impl Process {
         }
     }
 
-    /// A round of gossip: with three that are alive, at times with one that is not, as chitchat does it; and with seeds, as
-    /// the seeder does it: with all of them while nobody is known to be alive, then with one at times.
+    /// Runs one gossip round. Like chitchat, it contacts three live peers and sometimes a dead one. Like the seeder, it
+    /// contacts all seeds while no peer is alive, and one seed occasionally after that.
     pub fn round(&mut self, now: Micros, random: &mut Random) {
         self.known[self.me].heartbeat += 1;
         let digest: Digest = self.known.as_slice().into();
@@ -150,7 +150,7 @@ impl Process {
                 self.out.push((from, Message::Ack(self.known.as_slice().into())));
             }
             Message::Ack(digest) => self.learn(now, &digest, false, true),
-            // Where it is received, as a socket does it.
+            // Answer pings immediately, as the transport does.
             Message::Probe(_, Probe::Ping { nonce, node }) => {
                 if node == self.sender.node {
                     self.out.push((from, Message::Probe(self.sender.clone(), Probe::Pong { nonce })));
@@ -186,7 +186,7 @@ impl Process {
         }
     }
 
-    /// A look at all others. What changed in its verdicts.
+    /// Polls all peers and returns the changes in their liveness.
     pub fn look(&mut self, now: Micros, names: &[NodeId], reports: &Reports) -> Vec<Change> {
         self.detector.begin_look(Duration::from_micros(now - self.looked_at));
         self.looked_at = now;
@@ -242,7 +242,7 @@ impl Process {
         })
     }
 
-    /// Its own report, once a second.
+    /// Publishes this node's report. It is called once a second.
     pub fn publish(&mut self, now: Micros, names: &[NodeId], reports: &mut Reports) -> Vec<Change> {
         let changes = self.fleet.pass_time(mono(now));
         self.judge(names);
@@ -259,12 +259,13 @@ impl Process {
         self.out.extend(probes);
     }
 
-    /// It has not heard of anybody since it started.
+    /// Whether the process has not learned of any peer since it started.
     pub fn knows_nobody(&self) -> bool {
         self.known.iter().enumerate().all(|(node, known)| node == self.me || known.life == 0)
     }
 
-    /// As in a fleet of two, nobody is there to be asked; so it is for who started anew while others were dead.
+    /// Whether `node` is the only known peer, so that no third node can confirm a death. This also happens after a
+    /// restart while the other nodes are dead.
     pub fn knows_only(&self, node: usize) -> bool {
         self.verdicts.iter().enumerate().all(|(other, verdict)| [node, self.me].contains(&other) || verdict.is_none())
     }
@@ -278,7 +279,7 @@ fn mono(now: Micros) -> Mono {
     Mono(Duration::from_micros(now))
 }
 
-/// Numbers of the nodes, by name.
+/// Maps each node's name to its index.
 pub fn numbers(names: &[NodeId]) -> BTreeMap<NodeId, usize> {
     names.iter().cloned().zip(0..).collect()
 }

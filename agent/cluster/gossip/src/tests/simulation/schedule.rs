@@ -1,4 +1,4 @@
-//! What goes wrong, and when, drawn from a seed.
+//! Generates a fault schedule from a seed.
 
 use mtxfleet_leader::random::Random;
 
@@ -7,29 +7,29 @@ pub type Micros = u64;
 pub const MS: Micros = 1_000;
 pub const SECOND: Micros = 1_000_000;
 
-/// All know each other by then, and nothing went wrong yet.
+/// Faults start after this time, when all nodes know each other.
 pub const SETTLED: Micros = 5 * SECOND;
-/// Nothing goes wrong in the last part of a schedule, and all must be well at its end.
+/// No faults start during this final period, so that the fleet can recover.
 pub const CALM_AT_THE_END: Micros = 45 * SECOND;
 
-/// How bad things are, which says how soon others must notice.
+/// The background conditions of a schedule, which determine the detection time limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Weather {
-    /// Nothing is lost, and every process runs when it wants to.
+    /// No datagrams are lost and no process is delayed.
     Calm,
-    /// A part of all datagrams is lost.
+    /// A fraction of the datagrams is lost.
     Lossy,
-    /// Processes wait for the processor for up to a second at a time; datagrams may be lost too.
+    /// Processes wait up to a second for the CPU, and datagrams may be lost.
     Starved,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// SIGKILL; a new start follows after this long, if it does.
+    /// The node is killed with SIGKILL, and restarts after `back_after` if that is set.
     Crash { node: usize, back_after: Option<Micros> },
-    /// SIGSTOP and SIGCONT.
+    /// The node is paused with SIGSTOP and resumed with SIGCONT.
     Stop { node: usize, time: Micros },
-    /// Nodes with their bit set do not hear the others.
+    /// The nodes whose bit is set in `side` are partitioned from the others.
     Split { side: u64, time: Micros },
 }
 
@@ -38,9 +38,9 @@ pub struct Schedule {
     pub nodes: usize,
     pub weather: Weather,
     pub lost_in_1000: u64,
-    /// Of a datagram on its way.
+    /// The maximum network delay of a datagram.
     pub delay_at_most: Micros,
-    /// A process is held up after so long on average, for up to so long.
+    /// The mean interval between process stalls, and the maximum length of a stall.
     pub held_up: Option<(Micros, Micros)>,
     pub faults: Vec<(Micros, Fault)>,
     pub end: Micros,
@@ -62,7 +62,7 @@ impl Schedule {
         let faulty = SETTLED..end - CALM_AT_THE_END;
         let mut faults = Vec::new();
         let mut at = faulty.start;
-        // Some at once, some one after the other.
+        // Some faults overlap and others follow one another.
         loop {
             at += random.one_of(&[0, 300 * MS, 2 * SECOND, 8 * SECOND, 20 * SECOND]) + random.below(SECOND);
             if at >= faulty.end {

@@ -1,4 +1,4 @@
-//! A fleet on virtual time: processes that are held up, datagrams that are late or lost, and what goes wrong.
+//! A simulated fleet in virtual time, with stalled processes, delayed and lost datagrams, and scheduled faults.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -11,21 +11,21 @@ use super::invariants::{Bounds, Broken, Invariant, Pair, Truth};
 use super::process::{LOOK, Message, Process, REPORT, ROUND, Reports, SEEDS, name, numbers};
 use super::schedule::{Fault, MS, Micros, SECOND, SETTLED, Schedule};
 
-/// How often truth and verdicts are compared.
+/// How often the nodes' views are compared with the true state.
 const JUDGE_EVERY: Micros = 100 * MS;
-/// Datagrams that wait for a process that is held up; a socket's buffer takes no more.
+/// The number of datagrams that the socket buffer holds while a process is stalled.
 const BUFFERED: usize = 250;
-/// A process that is held up for longer is silent to the others, and blind itself.
+/// A process that stalls for longer than this appears unresponsive and cannot observe its peers.
 const HELD_UP: Micros = 250 * MS;
 
-/// A mistake put in on purpose, which must be found.
+/// A deliberately injected bug that the invariants must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Defect {
-    /// One node never looks.
+    /// One node never polls its peers.
     OneIsBlind,
-    /// Reports, and with them the suspicions of others, are never passed on.
+    /// Reports, which carry each node's suspects, are never gossiped.
     ReportsAreLost,
-    /// Who was stopped never speaks again.
+    /// A stopped process never resumes.
     TheStoppedStayMute,
 }
 
@@ -47,7 +47,7 @@ struct Event {
     at: Micros,
     seq: u64,
     to: usize,
-    /// Of which start of the node; 0: of any.
+    /// The generation of the node that the event applies to, or 0 for any generation.
     life: u32,
     what: What,
 }
@@ -69,7 +69,7 @@ impl Ord for Event {
     }
 }
 
-/// The machine under one process.
+/// The machine that runs one process.
 #[derive(Default)]
 struct Machine {
     process: Option<Process>,
@@ -78,10 +78,11 @@ struct Machine {
     buffered: usize,
     stopped: bool,
     side: bool,
-    /// Since when it has had time to hear others: its start, or, where it was stopped right after that, when it went on.
+    /// Since when the process has been able to receive gossip. This is its start, or its resumption if it was stopped
+    /// right after starting.
     listens_since: Micros,
     stopped_at: Micros,
-    /// Its last start, or the end of its last long hold-up.
+    /// The process's last start, or the end of its last long stall.
     calm_since: Micros,
 }
 
@@ -91,14 +92,15 @@ impl Machine {
     }
 }
 
-/// What a run saw.
+/// Statistics from a simulation run.
 #[derive(Debug, Default, Clone)]
 pub struct Outcomes {
     pub node_micros: u64,
-    /// Alive and reached, and suspected all the same.
+    /// How often a live, reachable node was suspected.
     pub suspicions: u64,
     pub crashes: u64,
-    /// From the crash of a node to the last one's suspicion and verdict of death, one crash at a time.
+    /// For each undisturbed crash, the time until all nodes suspected the node. `dead_after` is the time until all
+    /// declared it dead.
     pub suspected_after: Vec<Micros>,
     pub dead_after: Vec<Micros>,
 }
@@ -115,15 +117,15 @@ pub struct World {
     numbers: BTreeMap<NodeId, usize>,
     machines: Vec<Machine>,
     reports: Reports,
-    /// Of observer and observed, one row for each observer.
+    /// The true reachability of each pair of nodes, with one row per observer.
     pairs: Vec<Pair>,
-    /// The network or the number of the silent changed.
+    /// When the network or the set of unreachable nodes last changed.
     calm_since: Micros,
     is_split: bool,
     split_at: Micros,
     network: Random,
     scheduler: Random,
-    /// A crash that is being timed.
+    /// The crash whose detection time is being measured.
     timed: Option<(usize, Micros, Option<Micros>)>,
 }
 
@@ -195,7 +197,7 @@ impl World {
             }
             What::Continue => {
                 if self.machines[to].lives == event.life {
-                    self.note(|| format!("n{to:02} goes on"));
+                    self.note(|| format!("n{to:02} resumes"));
                     let settles = Bounds::new(self.schedule.weather, false, false).cleared;
                     let machine = &mut self.machines[to];
                     machine.stopped = false;
@@ -215,7 +217,7 @@ impl World {
                 return Ok(());
             }
             What::Heal => {
-                self.note(|| "the network is whole".to_owned());
+                self.note(|| "the partition heals".to_owned());
                 self.is_split = false;
                 self.truth_changed();
                 return Ok(());
@@ -236,7 +238,7 @@ impl World {
             if is_datagram && machine.buffered > BUFFERED {
                 return Ok(());
             }
-            // All of it is there when it goes on, and what comes first is anybody's guess.
+            // Queued events are delivered in random order when the process resumes.
             event.at = machine.held_until + self.scheduler.below(2 * MS);
             self.queue.push(Reverse(event));
             return Ok(());
@@ -251,7 +253,7 @@ impl World {
         let changes = match event.what {
             What::Round => {
                 process.round(now, &mut self.network);
-                // Rounds that were missed are made up for, as tokio's interval does it.
+                // Missed rounds are made up, as with tokio's interval.
                 self.push(event.at.min(now) + ROUND, to, event.life, What::Round);
                 Vec::new()
             }
@@ -388,7 +390,7 @@ impl World {
         is_lost || !self.machines[node].answers() || self.is_cut_off(observer, node)
     }
 
-    /// It has started and knows nobody yet, and none of its seeds can tell it of the others: that is as good as cut off.
+    /// Whether the node knows no peer and cannot reach any seed, which is equivalent to being partitioned.
     fn is_lost(&self, node: usize) -> bool {
         let knows_nobody = self.machines[node].process.as_ref().is_some_and(Process::knows_nobody);
         let mut seeds = (0..self.names.len().min(SEEDS)).filter(|seed| *seed != node);
@@ -428,7 +430,7 @@ impl World {
                     format!("n{node:02} is dead to n{observer:02}, and {pair:?}")
                 })?;
                 let is_alone = (0..nodes).all(|other| other == observer || self.is_cut_off(observer, other));
-                // Who was silent before that may have been suspected by another.
+                // A node that was already unreachable before the partition may have been confirmed by another node.
                 let is_since = matches!(pair.truth, Truth::Silent { since } if since >= self.split_at);
                 let nobody_to_ask = self.machines[observer].process.as_ref().is_some_and(|it| it.knows_only(node));
                 self.require(Invariant::AloneJudgesNobody, nobody_to_ask || !(is_alone && is_since), || {
@@ -456,7 +458,7 @@ impl World {
 
     fn judge(&mut self) -> Result<(), Broken> {
         self.time();
-        // Who was lost may have been found.
+        // A node that knew no peer may have joined since the last check.
         self.update_pairs();
         let (now, nodes) = (self.now, self.names.len());
         for observer in 0..nodes {
@@ -464,7 +466,7 @@ impl World {
             let Some(process) = machine.process.as_ref().filter(|_| !machine.stopped) else { continue };
             let silent = (0..nodes).filter(|node| self.is_silent_to(observer, *node)).count();
             let is_strained = silent > ((nodes - 1) / 4).max(2);
-            // With nobody else there to confirm it.
+            // No third node is reachable to confirm a death.
             let is_alone = nodes > 2 && nodes - silent <= 2;
             for node in (0..nodes).filter(|node| *node != observer) {
                 let pair = &self.pairs[observer * nodes + node];
@@ -489,8 +491,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether all that it takes to find this node dead had time to hear it before `by`: itself, the observer, and another
-    /// that confirms it.
+    /// Whether the node, the observer and a confirming node were all running early enough to have seen each other
+    /// before `by`.
     fn was_heard(&self, observer: usize, node: usize, by: Micros) -> bool {
         let ran = |of: usize| self.machines[of].lives == 1 || self.machines[of].listens_since <= by;
         let confirms =
@@ -499,7 +501,7 @@ impl World {
         ran(observer) && ran(node) && (nodes == 2 || (0..nodes).any(confirms))
     }
 
-    /// Takes the time of a crash that nothing else disturbs.
+    /// Measures the detection time of a crash that no other fault disturbs.
     fn time(&mut self) {
         let Some((node, at, suspected)) = self.timed else { return };
         let verdicts = || {

@@ -1,4 +1,4 @@
-//! It drains, and hands its cameras over.
+//! Tests how a draining ingestion node hands over its cameras.
 
 use CameraSource::{Pulled, Pushed};
 
@@ -15,9 +15,9 @@ fn workers_bridge_the_change_of_owner_and_come_back_and_none_is_cut() {
     let to_owner = [MoveReason::OwnerChanges; 2];
     assert_eq!(world.reasons(), [to_owner, [MoveReason::OwnerChanged; 2]].concat());
     let at: Vec<_> = world.workers.iter().map(|worker| worker.at).collect();
-    assert_eq!(at, [Some("dist-1"), Some("dist-2")], "each is back where it was");
+    assert_eq!(at, [Some("dist-1"), Some("dist-2")], "each worker is back on its original node");
     let ways: BTreeSet<String> = record.legs.iter().map(|leg| format!("{:?}", leg.how)).collect();
-    assert_eq!(ways.len(), 3, "to the owner, and back to two nodes: {ways:?}");
+    assert_eq!(ways.len(), 3, "one move to the owner and two back to distribution nodes: {ways:?}");
     assert_eq!(record.cameras[0].how, CameraEnd::At(id(OWNER)));
     assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
 }
@@ -46,7 +46,7 @@ fn relays_come_to_the_next_owner_by_themselves_and_nobody_behind_them_is_told_or
     assert_eq!(world.log.iter().find(told), None);
     assert_eq!(world.cut, Vec::<String>::new());
     assert_eq!(record.cameras[0].how, CameraEnd::At(id(OWNER)));
-    assert!(world.now > LOOK_EVERY * 120, "it waited for them");
+    assert!(world.now > LOOK_EVERY * 120, "the drain waited for the relays");
     assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
 }
 
@@ -81,13 +81,13 @@ fn a_camera_that_nobody_else_pulls_is_waited_for_and_named() {
     let record = world.run();
     let third = &record.phases[2];
     assert!(third.timed_out || world.now > Duration::from_secs(10), "{third:?}");
-    assert_eq!(world.reasons(), [], "nowhere to go");
+    assert_eq!(world.reasons(), [], "workers have no destination");
     assert_eq!(world.cut, ["w0"]);
     assert_eq!(record.legs[0].how, LegEnd::Disconnected);
     assert_eq!(record.cameras[0].how, CameraEnd::Here);
 }
 
-/// Until the cameras are led over.
+/// Polls until the drain reaches phase 3.
 fn reach_third(world: &mut World) {
     while world.drain.phase() < Phase::WorkerMigration {
         world.look();
@@ -99,20 +99,20 @@ fn a_camera_that_is_away_for_a_moment_is_not_let_go_before_another_node_has_it()
     let mut world =
         World::new(DrainSettings::default()).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
     reach_third(&mut world);
-    // MediaMTX restarts, or the camera does: a few seconds.
+    // MediaMTX or the camera restarts, which takes a few seconds.
     world.cameras.get_mut("cam1").expect("known").available = false;
     for _ in 0..40 {
         world.look();
         assert!(world.drain.released().is_empty());
     }
     let waits = world.drain.view(Mono(world.now)).waiting_for;
-    assert_eq!(waits, ["camera cam1 delivers nothing and is waited for a moment"]);
+    assert_eq!(waits, ["camera cam1 is sending no data; waiting briefly for it to recover"]);
     world.cameras.get_mut("cam1").expect("known").available = true;
     for _ in 0..40 {
         world.look();
         assert!(world.cameras["cam1"].here && world.drain.claims(&id("cam1")));
     }
-    // Its next owner has it at last.
+    // The next owner finally gets the camera.
     world.cameras.get_mut("cam1").expect("known").elsewhere_after = Some(0);
     let record = world.run();
     assert_eq!((world.cut.len(), &record.cameras[0].how), (0, &CameraEnd::At(id(OWNER))));
@@ -132,7 +132,7 @@ fn a_dead_camera_holds_no_drain_up_and_one_that_another_node_has_goes_at_once() 
     let third = &record.phases[2];
     assert!(!third.timed_out && (12.0..14.0).contains(&third.seconds), "{third:?}");
     assert!(world.now - begun < Duration::from_secs(60));
-    assert!(world.cameras["cam1"].here, "nobody else has it: the path stays");
+    assert!(world.cameras["cam1"].here, "the path stays because no other node has the camera");
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn a_camera_whose_next_owner_dies_before_it_has_gone_stays() {
     (camera.here, camera.elsewhere_after, camera.elsewhere_since) = (true, None, None);
     world.look();
     assert!(world.drain.released().is_empty());
-    assert!(world.drain.claims(&id("cam1")), "it is to be had here again");
+    assert!(world.drain.claims(&id("cam1")), "the node claims the stream again");
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn a_worker_that_stays_is_cut_at_the_deadline_and_named_and_its_recording_is_kep
     let cut: Vec<_> = record.legs.iter().filter(|leg| leg.how == LegEnd::Disconnected).collect();
     assert_eq!(cut.len(), 1);
     assert_eq!(cut[0].worker.as_str(), "w0");
-    assert!(record.phases[4].seconds >= 30.0, "the grace for its recordings: {:?}", record.phases[4]);
+    assert!(record.phases[4].seconds >= 30.0, "the recording grace period applies: {:?}", record.phases[4]);
 }
 
 #[test]
@@ -216,10 +216,10 @@ fn cameras_that_publish_go_once_the_first_is_back_and_what_they_did_not_send_is_
             if let Action::Disconnect { session } = action {
                 cuts.push((session.clone(), world.now));
                 let stream =
-                    session.strip_prefix("publisher ").and_then(|rest| rest.strip_suffix(" 0")).expect("nothing else");
+                    session.strip_prefix("publisher ").and_then(|rest| rest.strip_suffix(" 0")).expect("only publishers are disconnected");
                 let claimed = world.drain.claims(&id(stream));
                 assert!(!claimed, "{stream} is still claimed when it is disconnected");
-                let worker = world.workers.iter().find(|worker| worker.stream == stream).expect("one").clone();
+                let worker = world.workers.iter().find(|worker| worker.stream == stream).expect("the stream has a worker").clone();
                 world.drain.worker_reported(WorkerReport::Returned {
                     drain: id("d1"),
                     worker: id(&worker.name),
@@ -240,7 +240,7 @@ fn cameras_that_publish_go_once_the_first_is_back_and_what_they_did_not_send_is_
     assert_eq!(world.reasons(), []);
     for camera in &record.cameras {
         assert_eq!(camera.how, CameraEnd::At(id(OWNER)));
-        // 7 looks of 200 ms; the worker waited 600 ms more for its first frame.
+        // The camera was down for 7 polls of 200 ms. The worker waited another 600 ms for its first frame.
         assert_eq!((camera.away_ms, camera.frames_not_sent, camera.frames_missed), (Some(1_400), Some(35), Some(15)));
     }
     assert!(record.legs.iter().all(|leg| leg.how == LegEnd::CameraLeft), "{:?}", record.legs);
@@ -262,9 +262,9 @@ fn a_camera_that_does_not_come_back_is_not_waited_for_for_ever_and_after_three_n
     }
     assert_eq!(world.cameras.values().filter(|camera| camera.here).count(), 3);
     let waits = world.drain.view(Mono(world.now)).waiting_for;
-    assert!(waits.iter().any(|why| why.contains("did not come back")), "{waits:?}");
+    assert!(waits.iter().any(|why| why.contains("did not reconnect")), "{waits:?}");
     let here = world.cameras.iter().filter(|(_, camera)| camera.here);
-    assert!(here.into_iter().all(|(name, _)| world.drain.claims(&id(name))), "those that stay are to be found here");
+    assert!(here.into_iter().all(|(name, _)| world.drain.claims(&id(name))), "the node still claims the remaining cameras");
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn a_hundred_cameras_that_publish_are_gone_in_fifteen_seconds() {
     let record = world.run();
     let third = &record.phases[2];
     assert!(third.seconds < 12.0, "{third:?}");
-    assert!(record.cameras.iter().all(|camera| camera.away_ms == Some(800)), "none is away for longer than it takes");
+    assert!(record.cameras.iter().all(|camera| camera.away_ms == Some(800)), "each camera is down only for its own reconnect time");
 }
 
 #[test]
@@ -330,10 +330,10 @@ fn a_drain_that_a_plan_began_is_given_up_rather_than_cameras_that_have_nowhere_t
     let never = ["cam1", "cam2", "cam3", "cam4", "cam5"].map(|name| (name, Pushed, None));
     let (outcome, here, _, after, why) = planned(&never);
     assert_eq!((outcome, here), (DrainOutcome::Cancelled, 2));
-    assert!(why.contains("did not come back") && after < 70, "those sent away come back the sooner: {after} s, {why}");
+    assert!(why.contains("did not reconnect") && after < 70, "an early abort lets the disconnected cameras return sooner: {after} s, {why}");
 
     let (outcome, _, _, after, why) = planned(&[("cam1", Pushed, None), ("cam2", Pushed, Some(2))]);
-    assert_eq!(outcome, DrainOutcome::Cancelled, "one is enough: {why}");
+    assert_eq!(outcome, DrainOutcome::Cancelled, "one lost camera aborts the drain: {why}");
     assert!(after < 40, "{after} s");
 
     let mut world = World::new(DrainSettings { camera_deadline: Duration::from_secs(40), ..DrainSettings::default() })
@@ -341,7 +341,7 @@ fn a_drain_that_a_plan_began_is_given_up_rather_than_cameras_that_have_nowhere_t
         .camera("cam2", Pulled, Some(0))
         .worker("cam2", Some("dist-1"), None);
     world.drain.order.plan = Some(PlanId { epoch: 1, number: 1 });
-    assert_eq!((world.run().outcome, world.cut.len()), (DrainOutcome::Cancelled, 0), "nobody is cut for nothing");
+    assert_eq!((world.run().outcome, world.cut.len()), (DrainOutcome::Cancelled, 0), "an aborted drain disconnects no workers");
 }
 
 #[test]
@@ -357,7 +357,7 @@ fn a_worker_that_could_not_move_is_asked_again() {
     let (worker, leg) = (id(&worker.name), worker.leg.clone());
     world.drain.worker_reported(WorkerReport::Failed { drain: id("d1"), worker, leg, why: "refused".into() });
     world.look();
-    assert!(world.drain.report().moving.is_empty(), "others who tell workers see that it is over");
+    assert!(world.drain.report().moving.is_empty(), "the report no longer lists the failed leg as moving");
     let record = world.run();
     assert_eq!((record.outcome, world.cut.len()), (DrainOutcome::Completed, 0));
     assert!(world.now < Duration::from_secs(60), "{:?}", world.now);
@@ -373,7 +373,7 @@ fn a_drain_that_is_cancelled_midway_lets_go_of_nothing_more() {
         world.look();
         assert!(world.now < Duration::from_secs(60));
     }
-    let actions = world.drain.cancel(Mono(world.now), world.wall()).expect("in time");
+    let actions = world.drain.cancel(Mono(world.now), world.wall()).expect("the drain can still be cancelled");
     let Some(Action::Cancelled(record)) = actions.into_iter().next() else { panic!("not cancelled") };
     let cam2 = record.cameras.iter().find(|camera| camera.stream.as_str() == "cam2").expect("named");
     assert_eq!(cam2.how, CameraEnd::Here);
@@ -383,10 +383,11 @@ fn a_drain_that_is_cancelled_midway_lets_go_of_nothing_more() {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever happens: it ends in bounded time, no worker that obeys is cut, no more cameras are away at once than have
-    /// come back elsewhere, and no pulled camera is let go before its next owner has it, all within the deadline.
+    /// In every scenario, the drain finishes in bounded time. Before the deadline, no cooperating worker is
+    /// disconnected, concurrent reconnects stay within their limit, and no pulled camera is released before its next
+    /// owner has it.
     #[test]
-    fn no_worker_that_obeys_loses_its_stream(
+    fn cooperating_workers_never_lose_their_stream(
         cameras in prop::collection::vec((any::<bool>(), patience()), 1..5),
         workers in prop::collection::vec((0..5usize, 0..4usize, patience()), 0..8),
         kills in prop::collection::btree_set(0..200u32, 0..4),
@@ -415,9 +416,9 @@ proptest! {
             if in_time {
                 for name in &world.cut {
                     let worker = world.workers.iter().find(|worker| worker.name == *name).expect("known");
-                    prop_assert!(worker.obeys_after.is_none(), "{name} was cut: {:?}", world.log);
+                    prop_assert!(worker.obeys_after.is_none(), "{name} was disconnected: {:?}", world.log);
                 }
-                prop_assert!(!world.too_many_away, "{} cameras away at once", world.most_away);
+                prop_assert!(!world.too_many_away, "{} cameras were reconnecting concurrently", world.most_away);
             }
             if let Some(Action::Ended(record)) = actions.into_iter().find(|a| matches!(a, Action::Ended(_))) {
                 break record;
@@ -444,7 +445,7 @@ fn a_camera_that_publishes_to_this_very_node_holds_up_no_other() {
     }
     let here: Vec<&String> = world.cameras.iter().filter(|(_, camera)| camera.here).map(|(name, _)| name).collect();
     assert_eq!(here, ["by-srt"]);
-    assert!((10..=20).contains(&world.cameras["by-srt"].returns), "it is recorded meanwhile");
+    assert!((10..=20).contains(&world.cameras["by-srt"].returns), "the camera is recorded between disconnects");
 }
 
 #[test]

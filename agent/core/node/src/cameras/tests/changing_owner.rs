@@ -1,4 +1,4 @@
-//! Cameras that go from one node to another while both serve.
+//! Tests cameras that move between two nodes that are both in service.
 
 use super::*;
 use mtxfleet_leader::OwnReport;
@@ -11,16 +11,16 @@ fn a_camera_moves_only_once_its_next_owner_delivers_it_and_is_claimed_by_one_at_
     site.peers.insert("late", joined);
     let (before, after) = (site.paths.clone(), site.mine());
     let leaving: BTreeSet<StreamName> = before.difference(&after).cloned().collect();
-    assert!(!leaving.is_empty(), "the test needs another name for the node that comes");
+    assert!(!leaving.is_empty(), "the test needs a different name for the joining node");
     site.pass(30);
-    assert!(site.paths.is_superset(&leaving), "nobody else delivers them");
+    assert!(site.paths.is_superset(&leaving), "no other node delivers the cameras");
     assert!(site.owned().is_superset(&leaving));
     site.delivers("late", &leaving);
     site.pass(2);
-    assert!(site.paths.is_superset(&leaving), "its readers are still on their way");
-    assert!(site.owned().is_disjoint(&leaving), "and are all sent to the next owner");
+    assert!(site.paths.is_superset(&leaving), "the readers are still migrating");
+    assert!(site.owned().is_disjoint(&leaving), "new readers are directed to the next owner");
     let (load, left) = (site.world.node.load(site.world.now), after.len() as u32);
-    // 1,000 bytes a second each.
+    // Each camera sends 1,000 bytes per second.
     let carried = (Some(left), Some(Bitrate(u64::from(left) * 8_000)));
     assert_eq!((load.cameras, load.inbound), carried, "no camera counts at two nodes");
     let look_before = (0..3).find_map(|_| {
@@ -28,10 +28,10 @@ fn a_camera_moves_only_once_its_next_owner_delivers_it_and_is_claimed_by_one_at_
         site.pass(1);
         (site.paths == after).then_some(look)
     });
-    let late = look_before.expect("it lets go");
+    let late = look_before.expect("the cameras are released");
     let at = site.world.now.mono;
     site.apply(Event::Server(Ok(ServerSample { at, ..late })));
-    assert!(site.owned().is_disjoint(&leaving), "a look from before they went is no claim");
+    assert!(site.owned().is_disjoint(&leaving), "a sample from before the release does not renew the claim");
 }
 
 #[test]
@@ -41,14 +41,14 @@ fn a_camera_that_hung_up_is_let_go_of_though_it_refuses_the_login_of_its_next_ow
     site.peers.insert("late", joined);
     let leaving: BTreeSet<StreamName> = site.paths.difference(&site.mine()).cloned().collect();
     site.pass(20);
-    assert!(site.paths.is_superset(&leaving), "it delivers here");
+    assert!(site.paths.is_superset(&leaving), "the camera delivers here");
     site.silent.clone_from(&leaving);
     site.pass(14);
-    assert!(site.paths.is_superset(&leaving), "the next owner may have no way to it");
+    assert!(site.paths.is_superset(&leaving), "the next owner may be unable to reach the camera");
     let cameras = site.peers.get_mut("late").and_then(|peer| peer.cameras.as_mut()).expect("it has an inventory");
     cameras.why = leaving.iter().map(|stream| (stream.clone(), CameraFault::Password)).collect();
     site.pass(2);
-    assert!(site.paths.is_disjoint(&leaving), "MediaMTX here would try it for ever");
+    assert!(site.paths.is_disjoint(&leaving), "the local MediaMTX would retry forever");
 }
 
 #[test]
@@ -62,10 +62,10 @@ fn a_camera_that_comes_back_with_an_old_file_of_mediamtx_is_not_claimed_from_the
     site.world.after(1000);
     let sample = site.sample();
     site.apply(Event::Server(Ok(sample)));
-    assert_eq!(site.owned(), mine, "its readers stay where they are");
+    assert_eq!(site.owned(), mine, "readers stay with the current owner");
     site.delivers("a", &BTreeSet::new());
     site.pass(2);
-    assert!(site.owned().contains(&back), "nobody else has it");
+    assert!(site.owned().contains(&back), "no other node has the camera");
 }
 
 #[test]
@@ -92,14 +92,14 @@ fn workers_are_led_over_before_a_camera_goes_to_a_node_that_came() {
         });
         legs.flatten().map(|leg| (leg.reason, leg.leg.to_string(), leg.candidates[0].node.clone())).collect()
     };
-    assert_eq!(orders(&mut site), [], "nobody else delivers it");
+    assert_eq!(orders(&mut site), [], "no other node delivers the camera");
 
     site.delivers("late", &leaving);
     site.pass(10);
     assert_eq!(orders(&mut site), [(MoveReason::OwnerChanges, "leg1".to_owned(), id("late"))]);
-    assert!(site.paths.contains(&camera), "its worker is not on its way yet");
+    assert!(site.paths.contains(&camera), "the worker has not moved yet");
     let others: Vec<&StreamName> = leaving.iter().filter(|name| **name != camera).collect();
-    assert!(others.iter().all(|name| !site.paths.contains(*name)), "nobody waits for another's worker");
+    assert!(others.iter().all(|name| !site.paths.contains(*name)), "other cameras do not wait for this worker");
     assert!(site.world.node.cameras.camera_move.is_some());
 
     reads(&mut site, "d", Role::Distribution, None);
@@ -107,7 +107,7 @@ fn workers_are_led_over_before_a_camera_goes_to_a_node_that_came() {
     site.pass(2);
     let ended =
         |effect: &Effect| matches!(effect, Effect::Disconnect { session, .. } if session.starts_with("pull d "));
-    assert!(site.effects.iter().any(ended), "its distribution node is to ask anew");
+    assert!(site.effects.iter().any(ended), "the distribution node must resolve the stream again");
     assert!(site.paths.contains(&camera));
     site.pulls.clear();
     site.pass(2);
@@ -120,7 +120,7 @@ fn workers_are_led_over_before_a_camera_goes_to_a_node_that_came() {
         EventKind::CamerasHandedOver { record, .. } => record,
         _ => None,
     });
-    let record = record.expect("it is said");
+    let record = record.expect("the handover is announced");
     assert_eq!(record.moved.keys().cloned().collect::<BTreeSet<_>>(), leaving);
     assert_eq!((record.workers, record.cut.len()), (1, 0));
     assert!(site.world.node.cameras.camera_move.is_none());
@@ -140,7 +140,7 @@ fn a_drain_that_begins_while_cameras_change_hands_takes_their_place() {
     site.pass(1);
     assert!(site.world.node.cameras.camera_move.is_none());
     assert!(site.effects.contains(&Effect::Publish(OwnReport::Moves(None))));
-    assert!(!site.effects.iter().any(|effect| matches!(effect, Effect::SetPace(_))), "it stays brisk");
+    assert!(!site.effects.iter().any(|effect| matches!(effect, Effect::SetPace(_))), "the sampling rate stays fast");
 }
 
 #[test]
@@ -179,8 +179,8 @@ fn a_camera_that_serves_one_connection_stays_until_its_next_owner_would_connect_
         site.pass(7);
     };
     report(&mut site, "older", &BTreeSet::new());
-    assert_eq!(site.paths, before, "its inventory may have it elsewhere, or lack the password");
+    assert_eq!(site.paths, before, "the peer's inventory may place the camera elsewhere or lack the password");
     let goes: BTreeSet<StreamName> = before.difference(&site.mine()).cloned().collect();
     report(&mut site, "older", &goes);
-    assert_eq!(site.paths, site.mine(), "it tries, in vain while this node is connected");
+    assert_eq!(site.paths, site.mine(), "the peer is trying to connect and cannot while this node is connected");
 }

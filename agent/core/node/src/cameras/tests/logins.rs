@@ -1,4 +1,4 @@
-//! A recorder with all cameras behind one login, which it locks out after a few wrong passwords.
+//! Tests with a video recorder whose cameras share one account, which it locks after a few wrong passwords.
 
 use super::*;
 
@@ -7,14 +7,14 @@ fn login(password: &str) -> String {
 }
 
 impl Site {
-    /// In service, with cameras that take this password alone.
+    /// Creates a node in service whose cameras accept only this password.
     fn behind_login(password: &'static str) -> Self {
         let mut site = Self { password: Some(password), ..Self::at_work(&login(password)) };
         site.pass(5);
         site
     }
 
-    /// Its agent starts again, and the inventory has another password since.
+    /// Simulates an agent restart during which the inventory's password changed to `listed`.
     fn with_a_new_agent(password: &'static str, listed: &str) -> Self {
         let Self { paths, hashes, .. } = Self::behind_login(password);
         let mut site = Self { password: Some(password), paths, hashes, ..Self::new(&login(listed)) };
@@ -32,7 +32,7 @@ impl Site {
         self.tell_inventory();
     }
 
-    /// All hang up, and answer from now on.
+    /// Disconnects all cameras and lets them respond again immediately.
     fn restart_cameras(&mut self) {
         self.silent.clone_from(&self.paths);
         self.world.after(1000);
@@ -58,9 +58,9 @@ fn cameras_behind_one_login_are_asked_by_one_of_them_once_it_is_refused() {
     site.effects.clear();
     site.pass(600);
     let asked = site.effects.iter().filter(|effect| matches!(effect, Effect::AskCamera { .. })).count();
-    assert!((1..=2).contains(&asked), "a recorder locks its users out after five wrong logins: {asked}");
-    assert!(site.paths.is_empty(), "MediaMTX tries none either: {:?}", site.paths);
-    // It takes the password by now, but for a channel that this user may not see.
+    assert!((1..=2).contains(&asked), "a recorder locks the account after five failed attempts: {asked}");
+    assert!(site.paths.is_empty(), "MediaMTX must not retry either: {:?}", site.paths);
+    // The recorder now accepts the password, except on one channel that the user may not read.
     let forbidden = site.silent.pop_first().expect("some");
     let others = std::mem::replace(&mut site.silent, [forbidden].into());
     site.pass(2200);
@@ -83,7 +83,7 @@ fn channels_that_a_user_may_not_see_keep_no_others_of_their_recorder_away() {
         site.pass(20);
         let why = site.world.node.cameras.report().why;
         assert_eq!(why, site.forbidden.iter().map(|stream| (stream.clone(), CameraFault::Forbidden)).collect());
-        // The recorder is away for long, and says something of those first when it is back.
+        // The recorder is down for a long time. When it returns, the forbidden channels respond first.
         (site.silent, site.fault) = (others.clone(), CameraFault::Unreachable);
         site.pass(400);
         site.silent.clear();
@@ -103,17 +103,17 @@ fn a_recorder_hears_a_wrong_password_twice_and_then_once_a_minute_at_most() {
     let logins = |site: &mut Site| {
         site.effects.clear();
         site.pass(60);
-        assert!(site.paths.is_empty(), "MediaMTX would log in every 5 s with each of {:?}", site.paths);
+        assert!(site.paths.is_empty(), "MediaMTX would retry every 5 s for each of {:?}", site.paths);
         site.effects.iter().filter(|effect| matches!(effect, Effect::AskCamera { .. })).count()
     };
-    assert_eq!(logins(&mut site), 2, "this user may not see the first channel, perhaps");
+    assert_eq!(logins(&mut site), 2, "the first channel may be forbidden for this user");
     site.inventory = inventory(&NAMES, &wrong("wrong, too"));
     site.tell_inventory();
-    assert_eq!(logins(&mut site), 1, "the third");
+    assert_eq!(logins(&mut site), 1, "only one further attempt");
     site.silent.clear();
     site.inventory = inventory(&NAMES, &wrong("right"));
     site.tell_inventory();
-    assert_eq!(site.paths, NAMES.map(name).into(), "all at once, those of nodes with the old inventory too");
+    assert_eq!(site.paths, NAMES.map(name).into(), "all cameras start together, including those placed on nodes with the old inventory");
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_camera_that_refuses_the_password_is_let_be_until_it_is_another() {
     site.fault = CameraFault::Password;
     site.events();
     site.pass(30);
-    assert!(!site.paths.contains(&door), "MediaMTX would log in every 5 s");
+    assert!(!site.paths.contains(&door), "MediaMTX would retry every 5 s");
     let why = [(door.clone(), CameraFault::Password)].into();
     assert_eq!(site.events(), [EventKind::CamerasUnreachable { streams: vec![door.clone()], why }]);
     let report = site.world.node.cameras.report();
@@ -136,7 +136,7 @@ fn a_camera_that_refuses_the_password_is_let_be_until_it_is_another() {
     site.pass(2);
     assert_eq!(site.paths, before);
     let taken = |event: &EventKind| matches!(event, EventKind::CamerasTaken { .. });
-    assert!(!site.events().iter().any(taken), "it was this node's all the time");
+    assert!(!site.events().iter().any(taken), "the camera never left this node");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn a_new_password_is_used_from_the_next_connection_on_and_what_delivers_is_left_
     site.pass(30);
     assert!(!site.effects.iter().any(|effect| matches!(effect, Effect::Pull(_) | Effect::AskCamera { .. })));
     assert_eq!(site.world.node.cameras.report().old_logins.count as usize, before.len());
-    // The recorder gets it as well, and hangs up for that.
+    // The recorder gets the new password too, and disconnects its clients.
     site.password = Some("new");
     site.restart_cameras();
     site.pass(2);
@@ -166,7 +166,7 @@ fn where_the_new_password_is_refused_cameras_are_back_with_the_old_one_after_one
         site.pass(10);
         assert_eq!((&site.paths, site.pulled_with(), site.wrong_logins), (&before, ["old"].into(), 1));
     }
-    // It takes the new one now, which was refused before.
+    // The recorder now accepts the password that it rejected earlier.
     site.password = Some("wrong");
     site.pass(60);
     site.restart_cameras();
@@ -182,7 +182,7 @@ fn a_recorder_that_takes_neither_password_hears_three_wrong_ones_in_its_first_mi
     site.restart_cameras();
     site.pass(150);
     assert!((2..=3).contains(&site.wrong_logins), "{}", site.wrong_logins);
-    assert!(site.paths.is_empty(), "MediaMTX would try on: {:?}", site.paths);
+    assert!(site.paths.is_empty(), "MediaMTX would keep retrying: {:?}", site.paths);
     site.list_with("another");
     site.pass(3);
     assert_eq!(site.paths, site.mine());
@@ -203,7 +203,7 @@ fn what_another_node_was_refused_with_is_not_tried_here() {
     assert_eq!((site.wrong_logins, site.paths.len()), (0, 0));
     let camera = site.mine().pop_first().expect("some");
     assert_eq!(site.world.node.cameras.report().why.get(&camera), Some(&CameraFault::Password));
-    // That recorder has the password by now.
+    // The recorder now accepts the password.
     site.password = Some("wrong");
     says(&mut site, BTreeSet::new());
     site.pass(35);
@@ -284,7 +284,7 @@ fn after_a_restart_of_the_agent_one_camera_of_a_recorder_that_hangs_up_tries_the
     site.pass(10);
     site.restart_cameras();
     site.pass(30);
-    assert_eq!((site.wrong_logins, site.paths.len()), (1, before.len() - 1), "nobody else knows the old one");
+    assert_eq!((site.wrong_logins, site.paths.len()), (1, before.len() - 1), "only MediaMTX knows the old password");
     site.password = Some("wrong");
     site.restart_cameras();
     site.list_with("wrong");

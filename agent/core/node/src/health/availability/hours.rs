@@ -1,8 +1,10 @@
-//! At which hours a camera is usually there: one that is switched off by night, or at the weekend, is not missed then.
+//! Learns the hours at which a camera is usually up, so that a camera that is switched off at night or at weekends is
+//! not reported as missing then.
 //!
-//! What it did twice, and more often than not, is a habit: of the last days on which it was there at all, or of this weekday in
-//! the last weeks. A day on which it was away as a whole is an outage, unless the same weekday is always like that. The hours
-//! beside the usual ones are its own, too: nobody switches a camera to the minute, and clocks change in spring.
+//! A camera is usually down at an hour if it was down then at least twice, and more often than it was up. This is
+//! evaluated over its last active days and over the same weekday in recent weeks. A whole day of downtime is an outage
+//! unless it recurs on that weekday. Adjacent hours are tolerated too, because switching times vary and clocks change
+//! for daylight saving.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +12,18 @@ use serde::{Deserialize, Serialize};
 
 const HOURS: u64 = 24;
 const WEEK: u64 = 7;
-/// Weeks that a weekday is compared over, and days that are kept for that.
+/// The number of weeks over which a weekday is compared, and for which history is kept.
 const WEEKS: u64 = 4;
-/// A day off has days near it, before and after, on which the camera was there; a long outage has none.
+/// A day counts as a regular day off only if the camera was up within this many days before and after it. That excludes
+/// long outages.
 const NEAR: u64 = 3;
-/// One for the switch, and one for the clock.
+/// The tolerance around usual downtime, in hours: one for varying switching times and one for daylight saving.
 const BESIDE: u64 = 2;
-/// Once is no habit.
+/// The minimum number of occurrences that make a pattern.
 const OFTEN: usize = 2;
 
-/// By the number of the day since 1970: the hours (UTC) in which it was there for the most part, one bit each. No day is empty.
+/// For each day since the Unix epoch, a bit mask of the UTC hours in which the camera was mostly up. Days without such
+/// an hour are omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Hours(BTreeMap<u64, u32>);
@@ -29,22 +33,22 @@ impl Hours {
         self.0.is_empty()
     }
 
-    /// It was there in this hour since 1970.
+    /// Records that the camera was up in this hour since the Unix epoch.
     pub fn note(&mut self, hour: u64) {
         *self.0.entry(hour / HOURS).or_default() |= 1 << (hour % HOURS);
     }
 
-    /// It was there whenever anybody saw it.
+    /// Merges another agent's observations. An hour counts as up if any agent saw the camera then.
     pub fn learn(&mut self, others: &Self) {
         others.0.iter().for_each(|(day, hours)| *self.0.entry(*day).or_default() |= hours);
     }
 
-    /// What is too old to be compared with `today`.
+    /// Drops the days that are too old to be compared with `today`.
     pub fn forget(&mut self, today: u64) {
         self.0.retain(|day, _| *day <= today && *day + WEEKS * WEEK >= today);
     }
 
-    /// Whether a camera that is away at this hour should be there. One of which little is known should.
+    /// Whether the camera is expected to be up at this hour. Returns true if there is too little history.
     pub fn expect_it(&self, hour: u64) -> bool {
         !(hour.saturating_sub(BESIDE)..=hour + BESIDE).any(|hour| self.is_usually_away(hour))
     }
@@ -52,7 +56,7 @@ impl Hours {
     fn is_usually_away(&self, hour: u64) -> bool {
         let Some((last, _)) = self.0.last_key_value() else { return false };
         let was_there = |day: u64| self.0.get(&day).is_some_and(|hours| (hours >> (hour % HOURS)) & 1 == 1);
-        // The last day on which it was there is the one on which it went: that is to be judged, and judges nothing.
+        // Exclude the last active day. The current outage began on that day, so it is not evidence of a pattern.
         let days = self.0.range(..*last).rev().take(WEEK as usize).map(|(day, _)| was_there(*day));
         let was_used = |days: std::ops::Range<u64>| self.0.range(days).next().is_some();
         let is_usual = |day: &u64| was_used(day.saturating_sub(NEAR)..*day) && was_used(day + 1..day + NEAR + 1);
@@ -61,7 +65,7 @@ impl Hours {
     }
 }
 
-/// To be away.
+/// Whether the samples show a pattern of being down.
 fn is_habit(was_there: impl Iterator<Item = bool>) -> bool {
     let (there, away): (Vec<bool>, Vec<bool>) = was_there.partition(|was_there| *was_there);
     away.len() >= OFTEN && away.len() > there.len()
@@ -74,14 +78,14 @@ mod tests {
     /// A Monday.
     const FIRST: u64 = 20_416;
 
-    /// There on these days, counted from a Monday, from one hour until another.
+    /// Builds a history that is up between the hours `from` and `until` on the given days, counted from a Monday.
     fn there(days: impl Iterator<Item = u64>, from: u64, until: u64) -> Hours {
         let mut hours = Hours::default();
         days.for_each(|day| (from..until).for_each(|hour| hours.note((FIRST + day) * HOURS + hour)));
         hours
     }
 
-    /// Hours of that day at which it is missed.
+    /// Returns the hours of `day` at which the camera would be reported as missing.
     fn missed(hours: &Hours, day: u64) -> Vec<u64> {
         (0..HOURS).filter(|hour| hours.expect_it((FIRST + day) * HOURS + hour)).collect()
     }
@@ -89,12 +93,12 @@ mod tests {
     #[test]
     fn a_camera_of_the_day_is_missed_by_day_from_the_third_night_on_and_for_days() {
         let all: Vec<u64> = (0..24).collect();
-        assert_eq!(missed(&there(0..2, 8, 18), 2), all, "one night is no habit");
+        assert_eq!(missed(&there(0..2, 8, 18), 2), all, "one night is not a pattern");
         for away_since in [3, 5, 12] {
             let hours = there(0..away_since, 8, 18);
             let by_day: Vec<u64> = (10..16).collect();
             assert_eq!(missed(&hours, away_since), by_day);
-            assert_eq!(missed(&hours, away_since + 4), by_day, "no day of that outage says that it is usual");
+            assert_eq!(missed(&hours, away_since + 4), by_day, "the outage itself does not become a pattern");
         }
     }
 
@@ -109,7 +113,7 @@ mod tests {
     fn a_free_weekend_is_known_after_two() {
         let workdays = |weeks: u64| (0..weeks * 7).filter(|day| day % 7 < 5);
         let by_day: Vec<u64> = (10..16).collect();
-        assert_eq!(missed(&there(workdays(2), 8, 18), 12), by_day, "the second Saturday: once is no habit");
+        assert_eq!(missed(&there(workdays(2), 8, 18), 12), by_day, "the second Saturday: one occurrence is not a pattern");
         let hours = there(workdays(3), 8, 18);
         assert_eq!((missed(&hours, 19), missed(&hours, 20)), (vec![], vec![]), "the third weekend");
         assert_eq!(missed(&hours, 21), by_day, "Monday");

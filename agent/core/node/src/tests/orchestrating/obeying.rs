@@ -1,4 +1,4 @@
-//! Plans of another orchestrator, as a node that they name, or name no more, carries them out.
+//! Tests how a node follows the plans of another orchestrator.
 
 use mtxfleet_wire::{Control, PlanId, RunId, Token};
 
@@ -7,7 +7,7 @@ use crate::sizing::controls::SavedControls;
 
 const RUN: RunId = RunId(99);
 
-/// A plan of `b`, which leads.
+/// Builds a plan from the orchestrator `b`.
 fn plan(epoch: u64, number: u64, drains: &[&str]) -> Plan {
     let why = mtxfleet_leader::engine::victim::VictimReason::Cheapest { to_move: 0 };
     Plan {
@@ -23,11 +23,11 @@ fn plan(epoch: u64, number: u64, drains: &[&str]) -> Plan {
     }
 }
 
-/// Of four nodes; carries out what `b` plans.
+/// Creates a fleet of four in which the node under test follows the plans of `b`.
 fn obedient() -> Fleet {
     let others = ["b", "c", "d"].map(|name| peer(name, Role::Distribution)).into();
     let mut fleet = Fleet::with(settings(Role::Distribution), others);
-    // A drain goes on until it has moved.
+    // A connected worker keeps the drain from finishing.
     fleet.sessions = vec![worker_session("a")];
     fleet
 }
@@ -63,7 +63,7 @@ fn a_standby_takes_over_the_drain_that_a_plan_began() {
     let mut fleet = obedient();
     fleet.hear(plan(3, 1, &["me"]));
     let order = |fleet: &Fleet| fleet.world.node.drain.drain.as_ref().map(|it| (it.id().clone(), it.order().keep));
-    let (drain, _) = order(&fleet).expect("it drains");
+    let (drain, _) = order(&fleet).expect("the node is draining");
     fleet.apply(Event::Standby(true));
     fleet.hear(plan(3, 2, &[]));
     assert_eq!(order(&fleet), Some((drain, true)));
@@ -79,7 +79,7 @@ fn a_planned_drain_is_not_given_up_on_a_machine_that_its_cloud_ends() {
         settings.drain.camera_deadline = Duration::from_secs(5);
         let mut fleet = Fleet::with(settings, ["b", "c", "d"].map(|name| peer(name, role)).into());
         fleet.hear(Plan { role, ..plan(3, 1, &["me"]) });
-        // What names no time, and is not its group's doing, is only advice.
+        // A notice without a time that does not come from the scaling group is only advisory.
         let farewell = mtxfleet_leader::lifecycle::Farewell { why: "it has to go".into(), by: None, by_group };
         fleet.apply(Event::Farewell(Some(farewell)));
         fleet.pass(10);
@@ -100,7 +100,7 @@ fn a_node_that_a_plan_names_drains_itself_once_and_comes_back_when_named_no_more
     fleet.hear(Plan { run: RunId(1), ..plan(3, 2, &[]) });
     assert_eq!(fleet.state(), NodeState::Draining, "a plan of another run of this term");
     fleet.hear(plan(3, 2, &[]));
-    assert_eq!(fleet.state(), NodeState::Active, "named no more");
+    assert_eq!(fleet.state(), NodeState::Active, "the plan no longer names the node");
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn an_orchestrator_that_was_started_again_goes_on_with_the_drain_that_it_had_ord
     let first = fleet.plans().remove(0);
     assert_eq!((drained(&first), first.parent), (vec!["b"], Some(PlanId { epoch: 0, number: 7 })));
 
-    // One that serves has been put back since.
+    // If the node is serving again, the old plan is not adopted.
     let mut others: Vec<Peer> = ["b", "c", "d"].map(|name| with_readers(name, 5)).into();
     others[0].plan = Some(Arc::new(plan(0, 7, &["b"])));
     let mut fleet = Fleet::with(orchestrating(quick()), others);
@@ -154,7 +154,7 @@ fn plans_that_were_missed_do_no_harm_since_each_is_the_whole_wish() {
     assert_eq!((fleet.asked().len(), fleet.state()), (1, NodeState::Draining));
     fleet.others[0].plan = None;
     fleet.pass(1);
-    assert_eq!(fleet.state(), NodeState::Draining, "whoever made it is gone, and the plan holds");
+    assert_eq!(fleet.state(), NodeState::Draining, "the plan stays in effect after its orchestrator has gone");
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn a_protected_node_declines_and_says_so() {
     fleet.apply(Event::ProtectOrdered { protected: true });
     assert!(
         fleet.seen.iter().any(|effect| matches!(effect, Effect::Publish(OwnReport::Load(load)) if load.protected)),
-        "at once"
+        "protection is gossiped immediately"
     );
     fleet.hear(plan(3, 1, &["me"]));
     assert_eq!((fleet.asked(), fleet.state()), (vec![], NodeState::Active));
@@ -199,9 +199,9 @@ fn what_would_leave_too_few_nodes_is_asked_again_for_a_while_and_then_declined()
     fleet.others[1].load.as_mut().expect("set").state = NodeState::Draining;
     fleet.hear(plan(3, 1, &["me"]));
     fleet.pass(10);
-    assert_eq!(fleet.world.node.load(fleet.world.now).declines, None, "it may pass");
+    assert_eq!(fleet.world.node.load(fleet.world.now).declines, None, "the refusal may be temporary");
     fleet.pass(15);
-    let why = fleet.world.node.load(fleet.world.now).declines.expect("given up");
+    let why = fleet.world.node.load(fleet.world.now).declines.expect("the plan is declined");
     assert!(why.contains("would be left"), "{why}");
     assert_eq!(fleet.state(), NodeState::Active);
 }
@@ -216,12 +216,12 @@ fn a_planned_drain_that_would_cut_cameras_is_given_up_and_the_node_declines() {
     fleet.hear(plan(1));
     assert_eq!(fleet.state(), NodeState::Draining);
     fleet.pass(10);
-    assert_eq!(fleet.state(), NodeState::Active, "nobody else has its camera");
-    let why = fleet.world.node.load(fleet.world.now).declines.expect("said");
+    assert_eq!(fleet.state(), NodeState::Active, "no other node has the camera");
+    let why = fleet.world.node.load(fleet.world.now).declines.expect("the plan is declined");
     assert!(why.contains("no other ingestion node has cam1"), "{why}");
     fleet.hear(plan(2));
     fleet.pass(600);
-    assert_eq!(fleet.state(), NodeState::Active, "its cameras are left alone for a while");
+    assert_eq!(fleet.state(), NodeState::Active, "the node keeps declining for a while");
 }
 
 fn control(version: u64, by: &str, paused: bool) -> Control {
@@ -235,14 +235,14 @@ fn the_newest_order_to_pause_wins_wherever_it_comes_from_and_is_kept_and_passed_
     let others = vec![peer("b", Role::Distribution)];
     let mut fleet = Fleet::with(NodeSettings { controls: saved, ..settings(Role::Distribution) }, others);
     let paused = |fleet: &Fleet| fleet.world.node.sizing.controls.paused(Role::Distribution).is_some();
-    assert!(paused(&fleet) && fleet.world.node.sizing.controls.is_protected(), "it was on disk");
+    assert!(paused(&fleet) && fleet.world.node.sizing.controls.is_protected(), "the controls were restored from disk");
     assert!(fleet.seen.contains(&Effect::Publish(OwnReport::Controls(vec![control(4, "b", true)]))));
     fleet.others[0].controls = [control(3, "c", false)].into();
     fleet.pass(1);
-    assert!(paused(&fleet), "an older order");
+    assert!(paused(&fleet), "an older version is ignored");
     fleet.others[0].controls = [control(4, "c", false)].into();
     fleet.pass(1);
-    assert!(!paused(&fleet), "of two that were given at once, all agents take the same");
+    assert!(!paused(&fleet), "all agents break a version tie the same way");
     let order = ControlOrder { role: Role::Distribution, why: "x".repeat(2_000) };
     fleet.apply(Event::ControlOrdered { order, paused: true });
     let newest = fleet.world.node.control(Role::Distribution).expect("set");
@@ -253,7 +253,7 @@ fn the_newest_order_to_pause_wins_wherever_it_comes_from_and_is_kept_and_passed_
 fn the_report_of_decisions_is_short_whatever_was_decided() {
     let mut fleet = Fleet::elected(quick(), 5);
     for turn in 0..40_u32 {
-        // A change of the size each time makes each decision an entry of its own.
+        // Changing the fleet size each time gives every decision its own entry.
         let count = 3 + turn as usize % 40;
         fleet.others = (0..count).map(|at| with_readers(&format!("{}{at}", "n".repeat(120)), 5)).collect();
         fleet.pass(1);
@@ -274,15 +274,15 @@ fn a_step_of_the_load_is_decided_on_when_it_is_heard_and_when_its_window_ends() 
     let mut fleet = Fleet::elected(quick(), 5);
     fleet.pass(2);
     fleet.plans();
-    // Between two seconds, and nothing else happens then.
+    // Change the load between two ticks, when no other event occurs.
     fleet.world.after(300);
     let begun = fleet.world.now.mono;
     fleet.others[0].load.as_mut().expect("set").workers = Some(60);
     fleet.apply(Event::Peers(fleet.others.clone()));
     assert_eq!(fleet.last().rule, Rule::Window.to_string(), "{:#?}", fleet.last());
     while fleet.plans().is_empty() {
-        let wake = fleet.world.node.wake().expect("it wants to be woken");
-        assert!(wake > fleet.world.now.mono, "it would be woken for nothing, for ever");
+        let wake = fleet.world.node.wake().expect("the node requests a wake-up");
+        assert!(wake > fleet.world.now.mono, "a wake-up that is not in the future would cause a busy loop");
         fleet.world.now.mono = wake;
         fleet.apply(Event::Tick);
         assert!(fleet.world.now.mono.since(begun) < Duration::from_secs(3), "{:#?}", fleet.last());

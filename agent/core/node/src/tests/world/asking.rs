@@ -1,4 +1,4 @@
-//! What operators order, and what they can ask: the same that the agents' HTTP API gives.
+//! Operator commands and queries for the simulation. They mirror what the agents' HTTP API offers.
 
 use mtxfleet_wire::{
     ControlOrder, DrainOrder, DrainRecord, DrainRefusal, DrainView, Liveness, NodeId, NodeState, OrchestratorView,
@@ -9,33 +9,33 @@ use super::{Millis, World};
 use crate::event::{Event, Ticket};
 use crate::tests::id;
 
-/// An orchestrator and the number of its term.
+/// An orchestrator and the epoch of its term.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Leader {
     pub(super) node: NodeId,
     pub(super) epoch: u64,
 }
 
-/// The answer to an order, once it is there.
+/// A node's response to a drain or undrain request.
 pub(super) type Answer = Result<DrainView, DrainRefusal>;
 
 impl World {
-    /// Lets time pass until `holds`, for so many seconds at most; gives back how many it took.
+    /// Advances time until the condition is true, and returns the elapsed seconds. Panics after `within` seconds.
     pub(super) fn wait(&mut self, what: &str, within: u64, holds: impl Fn(&Self) -> bool) -> f64 {
         let began = self.now;
         while !holds(self) {
-            assert!(self.now - began < within * 1_000, "not within {within} s: {what}\n{}", self.record.tail(40));
+            assert!(self.now - began < within * 1_000, "timed out after {within} s waiting for {what}\n{}", self.record.tail(40));
             self.pass_until(self.now + LOOK_EVERY);
         }
         (self.now - began) as f64 / 1e3
     }
 
-    /// An operator orders a drain, whatever comes of it.
+    /// Requests a drain as an operator, and ignores the response.
     pub(super) fn drain(&mut self, node: &str) {
         self.order_drain(node, false);
     }
 
-    /// The same, with what [`World::answer`] takes.
+    /// Requests a drain as an operator, and returns the ticket to pass to [`World::answer`].
     pub(super) fn order_drain(&mut self, node: &str, force: bool) -> u64 {
         self.record.fact(self.now, format_args!("an operator drains {node}"));
         if force {
@@ -62,13 +62,13 @@ impl World {
         self.tell(&id(by), Event::ControlOrdered { order, paused });
     }
 
-    /// Waits for it.
+    /// Waits for the response to the request with this ticket.
     pub(super) fn answer(&mut self, ticket: u64) -> Answer {
         self.wait("an answer", 10, |world| world.answers.contains_key(&ticket));
-        self.answers.remove(&ticket).expect("it is there")
+        self.answers.remove(&ticket).expect("the response has arrived")
     }
 
-    /// Of the drain that ended last at this node.
+    /// Returns the record of the node's most recently finished drain.
     pub(super) fn drain_record(&self, node: &str) -> Option<DrainRecord> {
         self.drain_view(node)?.record
     }
@@ -82,7 +82,8 @@ impl World {
         agent.node.drain_view(agent.time(self.now, self.wall()).mono)
     }
 
-    /// Who acts for the role; of several, which must not be, the one of the latest term.
+    /// Returns the acting orchestrator of the role. There should never be several, but if there are, the latest term
+    /// wins.
     pub(super) fn leader(&self, role: Role) -> Option<Leader> {
         let acts = self.machines.keys().filter_map(|node| {
             let agent = self.agent(node).filter(|agent| !agent.is_frozen)?;
@@ -94,21 +95,21 @@ impl World {
         acts.max_by_key(|leader| leader.epoch)
     }
 
-    /// Waits for one that is not `before`.
+    /// Waits until a node other than `before` is the orchestrator. Returns that orchestrator and the elapsed seconds.
     pub(super) fn next_leader(&mut self, role: Role, before: Option<&Leader>, within: u64) -> (Leader, f64) {
         let is_next = |world: &Self| world.leader(role).filter(|leader| before.is_none_or(|b| b.node != leader.node));
         let took = self.wait("another orchestrator", within, |world| is_next(world).is_some());
-        (is_next(self).expect("it is there"), took)
+        (is_next(self).expect("an orchestrator is acting"), took)
     }
 
-    /// As this node sees it.
+    /// Returns the given node's view of the role's orchestrator.
     pub(super) fn orchestrator(&self, node: &NodeId, role: Role) -> Option<OrchestratorView> {
         let agent = self.agent(node)?;
         let views = agent.node.orchestrator_views(agent.time(self.now, self.wall()));
         views.into_iter().find(|view| view.role == role)
     }
 
-    /// Whether an orchestrator of the role says so among the reasons of its last decisions.
+    /// Returns whether the reasons for any recent decision of the role's orchestrators contain this text.
     pub(super) fn says(&self, role: Role, reason: &str) -> bool {
         let agents = self.machines.values().filter(|machine| machine.settings.facts.role == role);
         let mut views =
@@ -116,21 +117,21 @@ impl World {
         views.any(|view| view.reasons.iter().any(|said| said.contains(reason)))
     }
 
-    /// Nodes of the role that live, in this state, as they said it last.
+    /// Returns the role's nodes that have a running agent and last announced this state.
     pub(super) fn in_state(&self, role: Role, state: NodeState) -> Vec<NodeId> {
         let of_role = self.machines.iter().filter(|(_, machine)| machine.settings.facts.role == role);
         let lives = of_role.filter(|(_, machine)| machine.agent.is_some()).map(|(node, _)| node);
         lives.filter(|node| self.state(node) == state).cloned().collect()
     }
 
-    /// What the agent of `by` takes another node for; `None`: it has forgotten it.
+    /// Returns the liveness of `node` as seen by the agent on `by`, or `None` if that agent does not list the node.
     pub(super) fn liveness(&self, by: &str, node: &str) -> Option<Liveness> {
         let agent = self.agent(&id(by))?;
         let members = agent.node.fleet_view(agent.time(self.now, self.wall()), "test").members;
         members.into_iter().find(|member| member.node == id(node)).map(|member| member.liveness)
     }
 
-    /// Workers that had no leg for a moment since they read first.
+    /// Returns the workers that have lost all of their legs at least once since they first connected.
     pub(super) fn cut_workers(&self) -> Vec<String> {
         let cut = self.workers.iter().filter(|(_, worker)| worker.times_cut > 0);
         cut.map(|(worker, _)| worker.to_string()).collect()

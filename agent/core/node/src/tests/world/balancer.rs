@@ -1,4 +1,5 @@
-//! Load balancers: they poll the agents, and send whoever comes anew where the word allows.
+//! Simulated load balancers. Each balancer polls the agents for their backend state and sends new clients only to nodes
+//! that accept them.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use super::{Millis, World};
 use crate::effect::BalancerWord;
 use crate::event::Event;
 
-/// `agent-inter`.
+/// The interval between agent checks (HAProxy's `agent-inter`).
 const POLL_EVERY: Millis = 2_000;
 
 pub(super) struct Balancer {
@@ -16,7 +17,8 @@ pub(super) struct Balancer {
     servers: BTreeMap<NodeId, Backend>,
 }
 
-/// A `drain` stays until `ready`; `up` and `down` say the rest.
+/// A balancer's view of one node. As in HAProxy, only `ready` clears a `drain`, while `up` and `down` change a separate
+/// flag.
 #[derive(Default, Clone, Copy)]
 struct Backend {
     up: bool,
@@ -47,7 +49,7 @@ impl World {
         self.after(1, move |world| world.poll_all(number));
     }
 
-    /// Each node in its own turn within the interval.
+    /// Schedules one poll of every node, each at its own fixed offset within the interval.
     fn poll_all(&mut self, number: usize) {
         let nodes: Vec<NodeId> = self.machines.keys().cloned().collect();
         let name = self.balancers[number].name.clone();
@@ -65,7 +67,7 @@ impl World {
         let serves = self.machines.get(node).is_some_and(|machine| machine.server.is_up(self.now));
         let balancer = &mut self.balancers[number];
         let known = balancer.servers.entry(node.clone()).or_default();
-        // An agent that does not answer changes nothing; a server that does not is down.
+        // If the agent does not respond, its last state is kept. If MediaMTX does not respond, the backend is down.
         if let Some(word) = word {
             known.hear(word);
         }
@@ -75,7 +77,8 @@ impl World {
         }
     }
 
-    /// What its agent answers, which knows over a restart whom it told that the node is back.
+    /// Returns the agent's reply to an agent check. The set of balancers that have been sent `ready` survives an agent
+    /// restart.
     fn says_to(&mut self, who: &str, node: &NodeId) -> Option<BalancerWord> {
         let machine = self.machines.get_mut(node)?;
         let agent = machine.agent.as_mut().filter(|agent| !agent.is_frozen)?;
@@ -84,7 +87,7 @@ impl World {
         Some(word)
     }
 
-    /// Where a newcomer is sent; all that ask for one `key` are sent to one node.
+    /// Chooses the node for a new client. Clients with the same `key` are sent to the same node.
     pub(super) fn balance(&self, role: Role, key: &str) -> Option<NodeId> {
         let balancer = self.balancers.get(self.draw("balancer", key, 0, self.balancers.len() as u64 - 1) as usize)?;
         let of_role = |node: &NodeId| self.machines.get(node).is_some_and(|m| m.settings.facts.role == role);

@@ -1,4 +1,5 @@
-//! Effects carried out: each goes to the model that answers for it.
+//! Executes the effects that nodes return. Each effect is recorded, checked against the invariants and passed to the
+//! model that handles it.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +12,11 @@ use super::{Millis, World, millis};
 use crate::effect::{CheckList, Effect};
 use crate::event::{Checked, Event, Via};
 
-/// An agent that reads a stream itself, to keep it open, tries again after this.
+/// The retry delay for an agent that reads a stream itself to keep the stream open.
 const WARM_AGAIN: Millis = 500;
 
 impl World {
-    /// In their order.
+    /// Executes the effects in order.
     pub(super) fn carry_out(&mut self, node: &NodeId, effects: Vec<Effect>) {
         for effect in effects {
             self.record.effect(self.now, node, &effect);
@@ -60,7 +61,7 @@ impl World {
                 self.tell_after(0, node, Event::TermsSaved { terms, done: true });
             }
             Effect::BalancerWord(word) => self.in_agent(node, |agent| agent.word = Some(word)),
-            // Its balancers are of no zone, and its fleet's settings never change.
+            // The simulated balancers have no zones, and the fleet settings never change.
             Effect::ServedZones(_) | Effect::Publish(OwnReport::Settings(_)) => {}
             Effect::Owners(owners) => {
                 let owners = owners.into_iter().map(|(stream, owner)| (stream, owner.node)).collect();
@@ -89,23 +90,23 @@ impl World {
             Effect::Answer { ticket, answer } => {
                 self.answers.insert(ticket.0, answer);
             }
-            // It is on no disk here.
+            // The simulation does not persist availability data.
             Effect::KeepAvailability => {}
             Effect::Cloud(ask) => self.ask_cloud(node, ask),
-            // No cloud here has hooks.
+            // The simulated cloud has no lifecycle hooks.
             Effect::AnswerHook(_) => {}
             Effect::RestartServer => self.restart_server(node),
             Effect::Exit => self.stop_agent(node),
             Effect::Pull(orders) => self.order_pulls(node, orders),
             Effect::CheckPulls => self.compare_soon(node),
-            // All cameras here are well.
+            // Simulated cameras always respond successfully.
             Effect::AskCamera { camera, after } => {
                 let delay = millis(after) + self.draw("ask", camera.name.as_str(), 50, 600);
                 let (stream, hash) = (camera.name.clone(), camera.hash.clone());
                 self.tell_after(delay, node, Event::CameraAsked { stream, hash, answer: Ok(()) });
             }
             Effect::RemovePaths(streams) => self.remove_paths(node, streams),
-            // Nobody brings such a path back here.
+            // Nothing in the simulation adds a removed path again.
             Effect::CheckRemovedPaths => {}
         }
     }
@@ -134,7 +135,7 @@ impl World {
         self.warm(node);
     }
 
-    /// Opens what is wanted and not open yet, until all is.
+    /// Opens every stream that the agent wants to keep warm, and retries until all of them are open.
     fn warm(&mut self, node: &NodeId) {
         let (Some(agent), Some(machine)) = (self.agent(node), self.machines.get(node)) else { return };
         let is_open = |stream: &&StreamName| machine.server.sessions.contains_key(&warm_id(stream));

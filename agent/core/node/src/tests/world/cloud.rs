@@ -1,4 +1,4 @@
-//! A cloud that keeps a group of machines for each role, as an autoscaling group does, and that can have its troubles.
+//! A simulated cloud with one autoscaling group for each role. Tests can inject faults into its API calls and launches.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use mtxfleet_wire::{InstanceId, Mono, NodeId, Role};
 use super::{Millis, NodeSettings, World, millis};
 use crate::event::Event;
 
-/// From a launch until the programs on the machine start.
+/// The minimum and maximum time from a launch until the machine's programs start.
 const BOOTS_IN: (Millis, Millis) = (12_000, 20_000);
-/// From the end of an instance until its machine is gone.
+/// The time from a termination request until the machine is gone.
 const ENDS_IN: Millis = 1_500;
 
 pub(super) struct Group {
@@ -21,29 +21,29 @@ pub(super) struct Group {
     pub(super) desired: u32,
     pub(super) instances: BTreeMap<InstanceId, Launched>,
     pub(super) launched: u32,
-    /// How often it was told a number, and was listed.
+    /// The number of accepted `SetDesired` calls. The next field counts the successful `Describe` calls.
     pub(super) told: u32,
     pub(super) listed: u32,
     pub(super) faults: Faults,
-    /// It launched more than it was asked to.
+    /// Whether the group has launched more instances than were requested.
     pub(super) is_over: bool,
 }
 
-/// What the cloud does wrong for now.
+/// The faults that are currently injected into a group.
 #[derive(Default)]
 pub(super) struct Faults {
-    /// It throttles calls, fails at some, and carries out some that it says it failed at.
+    /// Calls are randomly throttled, fail, or take effect but time out.
     is_flaky: bool,
-    /// It does not list all.
+    /// Listing the group fails as incomplete.
     pub(super) lists_half: bool,
     pub(super) launches_nothing: bool,
     pub(super) launches_twice: bool,
-    /// So many calls more.
+    /// The number of upcoming calls that fail. After those, the next field's number of calls are throttled.
     pub(super) fails: u32,
     pub(super) throttles: u32,
-    /// It does not end this one.
+    /// An instance that the cloud refuses to terminate.
     pub(super) keeps: Option<InstanceId>,
-    /// So many more machines start without an agent.
+    /// The number of upcoming machines that boot without an agent.
     pub(super) mute_launches: u32,
 }
 
@@ -54,14 +54,14 @@ pub(super) struct Launched {
 }
 
 impl Launched {
-    /// Whether the group counts it.
+    /// Returns whether the instance counts toward the group's size.
     pub(super) fn counts(&self) -> bool {
         self.state != InstanceState::Ending
     }
 }
 
 impl Faults {
-    /// Before a call is carried out.
+    /// Returns the injected error for this call, if any. A call that gets an error has no effect.
     fn refuse(&mut self, call: &CloudCall) -> Option<CloudError> {
         match call {
             CloudCall::Describe if self.lists_half => {
@@ -74,11 +74,11 @@ impl Faults {
         }
         if self.fails > 0 {
             self.fails -= 1;
-            return Some(CloudError::Failed("it failed, as told".to_owned()));
+            return Some(CloudError::Failed("injected failure".to_owned()));
         }
         if self.throttles > 0 {
             self.throttles -= 1;
-            return Some(CloudError::Throttled("too many calls, as told".to_owned()));
+            return Some(CloudError::Throttled("injected throttling".to_owned()));
         }
         None
     }
@@ -122,7 +122,7 @@ impl Group {
 }
 
 impl World {
-    /// A group whose first machines start now.
+    /// Adds an autoscaling group and boots its initial machines immediately.
     pub(super) fn add_group(&mut self, role: Role, min: u32, max: u32, desired: u32) {
         let mut group = Group::new(role, min, max, desired);
         let first: Vec<_> = (0..desired).map(|_| group.launch(self.now, InstanceState::InService)).collect();
@@ -139,7 +139,7 @@ impl World {
         self.add_with(settings);
     }
 
-    /// Launches what is missing.
+    /// Launches instances until the group has its desired size. Runs once per second.
     fn keep_size(&mut self, role: Role) {
         let now = self.now;
         let Some(group) = self.groups.get_mut(&role) else { return };
@@ -187,7 +187,7 @@ impl World {
             let (delay, answer) = match failure {
                 0 => (5, Err(CloudError::Throttled("rate exceeded".to_owned()))),
                 1 => (5, Err(CloudError::Failed("503".to_owned()))),
-                // Carried out, and not known to be.
+                // The call takes effect, but the caller only sees a timeout.
                 2 => {
                     _ = world.call(role, &call);
                     (millis(CALL_WITHIN) - delay, Err(CloudError::TimedOut))
@@ -254,7 +254,7 @@ impl World {
         }
     }
 
-    /// An agent in this cloud, with an orchestrator that may use it.
+    /// Returns the settings for a node whose orchestrator may use the simulated cloud.
     pub(super) fn in_a_cloud(name: &str, role: Role) -> NodeSettings {
         let mut settings = Self::settings(name, role);
         let (poll_every, boot_deadline) = (Duration::from_secs(2), Duration::from_secs(60));

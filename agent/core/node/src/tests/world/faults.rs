@@ -1,4 +1,5 @@
-//! What goes wrong, and what ends: machines, agents, servers.
+//! Fault injection for the simulation. These methods crash, stop, freeze and restart machines, agents and MediaMTX
+//! servers.
 
 use mtxfleet_wire::{NodeId, NodeState};
 
@@ -8,13 +9,13 @@ use crate::event::Event;
 use crate::server::sample::MachineSample;
 use crate::tests::id;
 
-/// MediaMTX closes a source that is silent for so long by default (`readTimeout`).
+/// MediaMTX closes a source that sends no data for this many milliseconds (the default `readTimeout`).
 const SILENT_SOURCE: u64 = 10_000;
-/// Readers of a server that hangs give up after so long.
+/// Readers of a hung server disconnect after this many milliseconds.
 const HANGS_FOR_GOOD: u64 = 4_000;
 
 impl World {
-    /// The machine is dead, and nobody was told.
+    /// Kills the whole machine without notifying its peers or clients.
     pub(super) fn crash(&mut self, node: &str) {
         let node = id(node);
         self.record.fact(self.now, format_args!("{node} crashes"));
@@ -27,7 +28,7 @@ impl World {
         }
     }
 
-    /// Its agent alone is killed; MediaMTX serves on.
+    /// Kills only the agent. MediaMTX keeps serving.
     pub(super) fn kill_agent(&mut self, node: &str) {
         let node = id(node);
         self.record.fact(self.now, format_args!("the agent of {node} is killed"));
@@ -41,7 +42,8 @@ impl World {
         self.fall_silent(&node);
     }
 
-    /// The next agent finds what the killed one left on disk, unless the machine has gone meanwhile.
+    /// Starts a new agent with the state that the previous agent left on disk. Does nothing if the machine is dead or
+    /// gone.
     pub(super) fn start_agent_again(&mut self, node: &str) {
         let node = id(node);
         let waits =
@@ -52,7 +54,7 @@ impl World {
         }
     }
 
-    /// The agent is asked to stop: a drained one leaves for good, unless its machine is kept.
+    /// Stops the agent gracefully. A drained node leaves the fleet permanently, unless its machine is being kept.
     pub(super) fn stop_agent(&mut self, node: &NodeId) {
         let (now, wall) = (self.now, self.wall());
         let Some(agent) = self.agent_mut(node) else { return };
@@ -65,17 +67,18 @@ impl World {
         if leaves { self.leave(node) } else { self.fall_silent(node) }
     }
 
-    /// Its instance has ended.
+    /// Removes a machine whose instance has been terminated.
     pub(super) fn remove_machine(&mut self, node: &NodeId) {
         self.stop_agent(node);
-        // Of one that was drained nobody is to be there any more.
+        // A drained node should have no clients left, so any disconnect counts as deliberate and is checked by the
+        // invariants.
         let cause = if self.state(node) == NodeState::Offline { Cause::Kicked } else { Cause::Fault };
         self.lose_server(node, cause);
         self.machines.remove(node);
         self.record.fact(self.now, format_args!("{node} is gone"));
     }
 
-    /// All who were connected find out in their own time.
+    /// Stops the node's MediaMTX abruptly. Each connected client notices after its own delay.
     fn lose_server(&mut self, node: &NodeId, cause: Cause) {
         let now = self.now;
         let Some(machine) = self.machines.get_mut(node) else { return };
@@ -103,7 +106,7 @@ impl World {
         }
     }
 
-    /// `mediamtx.restart_command`.
+    /// Simulates running `mediamtx.restart_command`.
     pub(super) fn restart_server(&mut self, node: &NodeId) {
         if !self.restarts_help {
             return;
@@ -115,13 +118,13 @@ impl World {
         }
     }
 
-    /// Its MediaMTX ends, and nobody starts it again but the agent.
+    /// Makes MediaMTX exit. It stays down unless the agent restarts it.
     pub(super) fn break_server(&mut self, node: &str) {
         self.record.fact(self.now, format_args!("the server of {node} ends"));
         self.lose_server(&id(node), Cause::Fault);
     }
 
-    /// Its MediaMTX runs, answers nobody, and whoever was connected gives up after a while.
+    /// Makes MediaMTX hang. It stops responding, and its clients disconnect after a timeout.
     pub(super) fn hang_server(&mut self, node: &str) {
         self.record.fact(self.now, format_args!("the server of {node} hangs"));
         let (node, now) = (id(node), self.now);
@@ -134,7 +137,7 @@ impl World {
         });
     }
 
-    /// Its MediaMTX takes readers, and gives them nothing any more.
+    /// Stalls every stream on the node's MediaMTX, so that readers stay connected but receive no data.
     pub(super) fn stand_still(&mut self, node: &str) {
         self.record.fact(self.now, format_args!("the streams of {node} stand still"));
         let now = self.now;
@@ -149,7 +152,7 @@ impl World {
         self.tell(&id(node), Event::Machine(MachineSample { disk_free: Some(0), ..MachineSample::default() }));
     }
 
-    /// The agent's process is stopped, as by SIGSTOP, or goes on.
+    /// Freezes or resumes the agent's process, as SIGSTOP and SIGCONT do.
     pub(super) fn freeze_agent(&mut self, node: &str, is_frozen: bool) {
         let what = if is_frozen { "is frozen" } else { "goes on" };
         self.record.fact(self.now, format_args!("the agent of {node} {what}"));
@@ -166,7 +169,7 @@ impl World {
         }
     }
 
-    /// All of its processes are.
+    /// Freezes or resumes both the agent and MediaMTX.
     pub(super) fn freeze_machine(&mut self, node: &str, is_frozen: bool) {
         self.freeze_agent(node, is_frozen);
         if is_frozen {
@@ -176,13 +179,13 @@ impl World {
         if let Some(machine) = self.machines.get_mut(&id(node)) {
             match machine.server.hangs_since.take() {
                 Some(_) => {}
-                // All had given up.
+                // The freeze outlasted the clients' timeout, so the server resumes with no sessions.
                 None => machine.server = Server::starting(now),
             }
         }
     }
 
-    /// A machine that had crashed starts again.
+    /// Boots a crashed machine again.
     pub(super) fn revive(&mut self, node: &str) {
         self.record.fact(self.now, format_args!("{node} starts again"));
         let (node, now) = (id(node), self.now);

@@ -1,4 +1,5 @@
-//! What a whole fleet does, as assertions: the same that tests of whole processes hold it to, where no process is needed.
+//! Scenario tests that assert how a whole fleet behaves, and their shared helpers. They check the same behaviour as the
+//! end-to-end tests, for the cases that need no real processes.
 
 mod camera_moves;
 mod cloud_faults;
@@ -20,7 +21,8 @@ use super::{NodeSettings, World};
 const DISTRIBUTION: Role = Role::Distribution;
 const INGESTION: Role = Role::Ingestion;
 
-/// So many of one metric a node, and nothing kept beside; windows in seconds.
+/// Returns a scaling policy with one metric, a capacity of `per_node` and no headroom. `up` and `down` are the scaling
+/// windows in seconds.
 fn policy(role: Role, per_node: f64, up: u64, down: u64) -> Policy {
     let (policy, metric) = match role {
         Role::Ingestion => (ingestion_orchestrator::policy(), Metric::Cameras),
@@ -42,13 +44,13 @@ fn orchestrator(role: Role, policy: Policy) -> Option<Orchestrator> {
     Some(Orchestrator::new(role, policy).expect("a good policy"))
 }
 
-/// One ingestion node with a camera, and so many distribution nodes, without a cloud.
+/// Creates a fleet without a cloud: one ingestion node with a camera, and the given number of distribution nodes.
 fn plain_fleet(seed: u64, distribution: usize) -> World {
     let mut world = World::new(seed);
     world.add("ing-1", INGESTION);
     for node in 1..=distribution {
         let mut settings = World::settings(&format!("dist-{node}"), DISTRIBUTION);
-        // Viewers have no minute.
+        // Shorten the time that a drain waits for viewers.
         (settings.drain.viewer_window, settings.drain.viewer_cut) = (Duration::from_secs(4), Duration::from_secs(2));
         world.add_with(settings);
     }
@@ -57,14 +59,14 @@ fn plain_fleet(seed: u64, distribution: usize) -> World {
     world
 }
 
-/// Workers of one camera: it is read where the load balancer sends all who want it.
+/// Adds workers that read one stream. The load balancer sends all of them to the same node.
 fn add_workers(world: &mut World, stream: &'static str, workers: std::ops::Range<u32>) {
     for worker in workers {
         world.add_worker(&format!("worker-{worker}"), stream);
     }
 }
 
-/// All of them have a leg.
+/// Returns whether every worker has at least one leg.
 fn all_read(world: &World) -> bool {
     world.workers.values().all(|worker| !worker.legs.is_empty())
 }

@@ -1,4 +1,5 @@
-//! Gossip: what each node said last, as the others hear it a moment later.
+//! Simulated gossip. It stores the latest state that each node has published and delivers that state to the other nodes
+//! after a short delay.
 
 use std::collections::BTreeMap;
 
@@ -7,30 +8,30 @@ use mtxfleet_wire::{LoadReport, NodeFacts, NodeId};
 use super::{Millis, World};
 use crate::event::{Event, Peer};
 
-/// From one node to the next that tells it on.
+/// The minimum and maximum time for an update to leave the node that published it.
 const FIRST_HEARD: (Millis, Millis) = (20, 200);
-/// What comes in together is one event.
+/// The length of a gossip round. Updates that arrive within one round are delivered as one event.
 const ROUND: Millis = 200;
-/// Figures alone, new every second on every node, wait for each other.
+/// Every node publishes new metrics each second, so updates that only change metrics are batched at this interval.
 const FIGURES_EVERY: Millis = 1_000;
-/// So long until all take a silent node for that.
+/// The minimum time before peers detect that a node has stopped responding.
 const SILENT_AFTER: Millis = 1_200;
 
 #[derive(Default)]
 pub(super) struct Gossip {
-    /// As each node says it now.
+    /// The latest state that each node has published.
     said: BTreeMap<NodeId, Peer>,
-    /// As it is known to all by now.
+    /// The state of each node that has propagated to the other nodes so far.
     known: BTreeMap<NodeId, Peer>,
-    /// Nodes whose newest word is on its way, and whether it is more than figures.
+    /// Nodes with an update in flight. The value is true if the update changes more than metrics.
     spreading: BTreeMap<NodeId, bool>,
-    /// When each node hears next what is new, if there is something, and when it did last.
+    /// The time of each node's next scheduled delivery. The next field holds the time of its last delivery.
     hears_at: BTreeMap<NodeId, Millis>,
     heard_at: BTreeMap<NodeId, Millis>,
 }
 
 impl World {
-    /// What this node said last of itself.
+    /// Returns the latest state that the node has published.
     pub(super) fn said(&self, node: &NodeId) -> Option<&Peer> {
         self.gossip.said.get(node)
     }
@@ -42,7 +43,7 @@ impl World {
         self.hear_soon(node, true);
     }
 
-    /// The node says something new of itself.
+    /// Changes the node's published state and propagates the change promptly.
     pub(super) fn say(&mut self, node: &NodeId, what: impl FnOnce(&mut Peer)) {
         if let Some(peer) = self.gossip.said.get_mut(node) {
             what(peer);
@@ -50,7 +51,7 @@ impl World {
         }
     }
 
-    /// The same, where only figures are new.
+    /// Changes only metrics in the node's published state. The change is delivered with the next batch.
     pub(super) fn say_figures(&mut self, node: &NodeId, what: impl FnOnce(&mut Peer)) {
         if let Some(peer) = self.gossip.said.get_mut(node) {
             what(peer);
@@ -67,7 +68,7 @@ impl World {
         }
     }
 
-    /// Its agent is gone, and said nothing about it.
+    /// Marks the node as not alive after the failure detection time, unless its agent is running again by then.
     pub(super) fn fall_silent(&mut self, node: &NodeId) {
         let delay = self.draw("silence", node.as_str(), SILENT_AFTER, 2 * SILENT_AFTER);
         let node = node.clone();
@@ -78,7 +79,7 @@ impl World {
         });
     }
 
-    /// It said that it leaves for good: the others drop it from their lists.
+    /// Removes a node that has announced its permanent departure from the other nodes' peer lists.
     pub(super) fn leave(&mut self, node: &NodeId) {
         self.gossip.said.remove(node);
         self.spread(node, true);
@@ -110,7 +111,7 @@ impl World {
         if self.agent(node).is_none() {
             return;
         }
-        // By rounds, each node in its own.
+        // Deliveries happen in rounds, and each node's rounds have their own offset.
         let phase = self.random.between("round", node.as_str(), 0, 0, ROUND - 1);
         let last = self.gossip.heard_at.get(node).copied().unwrap_or(0);
         let earliest = if matters { self.now } else { self.now.max(last + FIGURES_EVERY - ROUND) };
@@ -121,7 +122,7 @@ impl World {
         self.gossip.hears_at.insert(node.clone(), at);
         let node = node.clone();
         self.after(at - self.now, move |world| {
-            // Something that matters more may have come before.
+            // An urgent update may have replaced this delivery with an earlier one.
             if world.gossip.hears_at.get(&node) != Some(&at) {
                 return;
             }

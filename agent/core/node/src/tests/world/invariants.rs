@@ -1,7 +1,8 @@
-//! What must hold in every run, whatever its seed: looked at before each effect is carried out, and after each event.
+//! Invariants that must hold in every simulation run, for any seed. They are checked before each effect is executed and
+//! after each step.
 //!
-//! The judge sees the truth: machines, servers, Redis, the cloud. So where nodes may not know yet, it gives them the time that
-//! they need to hear.
+//! The checker sees the true state of the machines, servers, Redis and the cloud. Nodes learn of changes with a delay,
+//! so the checks include grace periods.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,44 +14,47 @@ use crate::effect::Effect;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Invariant {
-    /// An orderly drain leaves as many nodes in service as there must be.
+    /// A drain that is not forced leaves at least the minimum number of nodes in service.
     EnoughStay,
-    /// No leg is cut before its worker was told, and had its time to move.
+    /// A leg is disconnected only after its worker has been notified and has had time to move.
     LegsHaveTheirTime,
-    /// While Redis is away nobody shrinks a cluster, nor replaces a machine.
+    /// While Redis is down, no node scales a cluster in or replaces a machine.
     NobodyShrinksWithoutRedis,
-    /// An instance ends once it is drained, or dead, and not before.
+    /// An instance is terminated only if its node is drained, is dead or needs replacement.
     OnlyTheDrainedEnd,
-    /// One that is drained does not stay.
+    /// The instance of a drained node is eventually terminated.
     TheDrainedEnd,
-    /// A camera that is there has an owner again soon.
+    /// A camera that loses its owner soon has an owner again.
     CamerasHaveOwners,
-    /// The group is never asked for more than its most, nor has more.
+    /// Neither the desired size nor the actual size of a group exceeds its maximum.
     GroupsStayWithinTheirMost,
 }
 
-/// A node that died so lately may still be counted on.
+/// For this long after a node dies, other nodes may still count it as serving.
 const DEATH_IS_KNOWN_WITHIN: Millis = 20_000;
-/// Who held the lease when Redis went may act until it has run out; with the last calls.
+/// After Redis goes down, the leader may act for this long: the rest of its lease plus any calls in flight.
 const LEASE_ENDS_WITHIN: Millis = 8_000;
-/// Of the deadline of a worker (30 s), as it is seen from the worker: its notice takes a moment.
+/// The minimum time between a worker's notice and the disconnect of its leg. The deadline is 30 s, less an allowance
+/// for delivering the notice.
 const TIME_OF_A_WORKER: Millis = 25_000;
-/// Who is cut with its camera is told at least so long before.
+/// The minimum notice for a worker whose leg ends because its camera is disconnected.
 const TOLD_BEFORE: Millis = 500;
-/// A drained node asks for its end until the cloud hears it, with pauses that grow.
+/// The time allowed for a drained node's instance to be terminated. The node retries the cloud call with a growing
+/// back-off.
 const ENDED_WITHIN: Millis = 90_000;
-/// Its node is dead after some 7 s, and its cameras come back or are placed anew.
+/// The time allowed for a camera to get a new owner. A crashed node is declared dead after about 7 s, and its cameras
+/// then reconnect or are reassigned.
 pub(super) const OWNER_WITHIN: Millis = 30_000;
-/// All cameras are looked for at all servers so often, and not at each event.
+/// Camera ownership is checked at this interval instead of after every step, because the check scans every server.
 const CAMERAS_EVERY: Millis = 100;
 
 #[derive(Default)]
 pub(super) struct Judge {
-    /// As each node announced it last.
+    /// The state that each node last announced, and the time of the announcement.
     states: BTreeMap<NodeId, (NodeState, Millis)>,
     ownerless: BTreeMap<StreamName, Millis>,
     cameras_at: Millis,
-    /// Nodes whose drain an operator insists on.
+    /// Nodes whose drain was forced by an operator.
     pub(super) forced: BTreeSet<NodeId>,
     redis_away_since: Option<Millis>,
 }
@@ -67,17 +71,18 @@ impl World {
         }
     }
 
-    /// As it announced it last.
+    /// Returns the state that the node last announced.
     pub(super) fn state(&self, node: &NodeId) -> NodeState {
         self.judge.states.get(node).map_or(NodeState::Active, |(state, _)| *state)
     }
 
-    /// Before it is carried out.
+    /// Checks an effect against the invariants before the effect is executed.
     pub(super) fn judge_effect(&mut self, node: &NodeId, effect: &Effect) {
         match effect {
             Effect::Announce(event) if event.node == *node => {
                 if let EventKind::NodeStateChanged { from, to, why } = &event.what {
-                    // One that is drained already leads over who came later.
+                    // Only a transition from active starts a new drain. A drained node may drain again to move clients
+                    // that arrived later.
                     if (*from, *to) == (NodeState::Active, NodeState::Draining) {
                         self.judge_drain(node, why);
                     }
@@ -89,7 +94,7 @@ impl World {
                 CloudCall::SetDesired { desired } => {
                     let Some(group) = self.groups.get(&ask.role) else { return };
                     self.require(Invariant::GroupsStayWithinTheirMost, *desired <= group.max, || {
-                        format!("{node} asks for {desired} of {}, where {} are the most", ask.role, group.max)
+                        format!("{node} requests {desired} {} instances, but the maximum is {}", ask.role, group.max)
                     });
                 }
                 CloudCall::End { instance, .. } => self.judge_end(node, instance),
@@ -112,12 +117,12 @@ impl World {
         let (stay, minimum) = (self.machines.iter().filter(stays).count(), machine.settings.minimum);
         let is_forced = self.judge.forced.contains(node);
         self.require(Invariant::EnoughStay, is_forced || stay >= minimum as usize, || {
-            format!("{node} drains and leaves {stay} in service, where {minimum} must be")
+            format!("{node} drains and leaves {stay} nodes in service, but the minimum is {minimum}")
         });
         self.require(
             Invariant::NobodyShrinksWithoutRedis,
             !why.starts_with("plan ") || !self.is_without_redis(),
-            || format!("{node} drains by a {why}"),
+            || format!("{node} drains because of {why}"),
         );
     }
 
@@ -128,7 +133,7 @@ impl World {
         let is_drained = self.state(node) == NodeState::Offline;
         let is_dead = self.agent(node).is_none_or(|agent| agent.is_frozen);
         let may = is_drained || by != node && (is_dead || self.is_hopeless(node));
-        self.require(Invariant::OnlyTheDrainedEnd, may, || format!("{by} ends {instance}, which serves"));
+        self.require(Invariant::OnlyTheDrainedEnd, may, || format!("{by} terminates {instance}, which is still serving"));
         self.require(Invariant::NobodyShrinksWithoutRedis, by == node || !self.is_without_redis(), || {
             format!("{by} replaces {instance}")
         });
@@ -139,18 +144,18 @@ impl World {
         said.is_some_and(|health| health.hopeless)
     }
 
-    /// A leg that its worker did not leave is gone, by the will of a node. `told`: since when its worker knows; `with`: it went
-    /// with its source, and not by itself.
+    /// Checks that a worker had enough notice before a node disconnected its leg. `notified_at` is when the worker was
+    /// notified. `with_source` is true if the leg ended because its source was disconnected.
     pub(super) fn judge_cut(&self, leg: &str, told: Option<Millis>, with_source: bool) {
         let time = if with_source { TOLD_BEFORE } else { TIME_OF_A_WORKER };
         let had = told.map(|told| self.now - told);
         self.require(Invariant::LegsHaveTheirTime, had.is_some_and(|had| had >= time), || match had {
-            None => format!("leg {leg} is cut, and its worker was told nothing"),
-            Some(had) => format!("leg {leg} is cut {had} ms after its worker was told"),
+            None => format!("leg {leg} was disconnected without notice to its worker"),
+            Some(had) => format!("leg {leg} was disconnected {had} ms after its worker was notified"),
         });
     }
 
-    /// After each event.
+    /// Checks the invariants that depend on overall state. Runs after every step.
     pub(super) fn judge_all(&mut self) {
         let now = self.now;
         self.judge.redis_away_since = self.redis.is_away.then(|| self.judge.redis_away_since.unwrap_or(now));
@@ -158,12 +163,12 @@ impl World {
             self.require(
                 Invariant::GroupsStayWithinTheirMost,
                 group.is_over || group.present() <= group.max as usize,
-                || format!("{} machines of {}, where {} are the most", group.present(), group.role, group.max),
+                || format!("there are {} {} machines, but the maximum is {}", group.present(), group.role, group.max),
             );
             for launched in group.instances.values().filter(|launched| launched.state == InstanceState::InService) {
                 let drained = self.judge.states.get(&launched.node).filter(|(state, _)| *state == NodeState::Offline);
                 let is_late = drained.is_some_and(|(_, since)| now - since > ENDED_WITHIN);
-                self.require(Invariant::TheDrainedEnd, !is_late, || format!("{} is drained and stays", launched.node));
+                self.require(Invariant::TheDrainedEnd, !is_late, || format!("{} was not terminated after draining", launched.node));
             }
         }
         if now >= self.judge.cameras_at + CAMERAS_EVERY {

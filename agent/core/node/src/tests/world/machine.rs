@@ -1,4 +1,5 @@
-//! A machine: its MediaMTX, its disk, and the agent that runs on it, or does not.
+//! A simulated machine: its MediaMTX, its persisted state and its agent, if one is running. This module also drives
+//! each agent's ticks and MediaMTX polls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,10 +26,10 @@ pub(super) struct Machine {
     pub(super) terms: Terms,
     pub(super) controls: SavedControls,
     pub(super) ready_heard: BTreeSet<String>,
-    /// Cameras that the agent wants pulled here; `None` before it said so.
+    /// The cameras that the agent wants MediaMTX to pull, or `None` until the agent has sent a list.
     pub(super) pulls: Option<BTreeSet<StreamName>>,
     pub(super) dead_since: Option<Millis>,
-    /// How often an agent started here.
+    /// The number of times that an agent has started on this machine.
     starts: u64,
 }
 
@@ -37,18 +38,18 @@ pub(super) struct Agent {
     start: u64,
     booted: Millis,
     pub(super) pace: Pace,
-    /// Looks at MediaMTX begin anew when the pace changes.
+    /// Incremented when the pace changes, which cancels the previous MediaMTX polling loop.
     looks: u64,
     wake: Option<Millis>,
-    /// What load balancers are answered; nothing before the first look.
+    /// The reply to load balancers' agent checks, or `None` before the first poll of MediaMTX.
     pub(super) word: Option<BalancerWord>,
     pub(super) ready_heard: ReadyHeard,
-    /// Where streams are to be had, for MediaMTX's resolver.
+    /// The owner of each stream, which the resolver gives to MediaMTX.
     pub(super) owners: BTreeMap<StreamName, NodeId>,
     pub(super) sent_to_owner: bool,
     /// Streams that the agent reads itself.
     pub(super) warm: Vec<StreamName>,
-    /// Its process is stopped, and goes on later with what came meanwhile.
+    /// Whether the process is suspended. Events wait in `backlog` until it resumes.
     pub(super) is_frozen: bool,
     pub(super) backlog: Vec<Event>,
 }
@@ -73,20 +74,20 @@ impl Machine {
 }
 
 impl Machine {
-    /// Whether it has this stream from its camera now.
+    /// Returns whether this machine is currently receiving the stream from its camera.
     pub(super) fn owns(&self, now: Millis, stream: &StreamName) -> bool {
         self.settings.facts.role == Role::Ingestion && self.server.delivers(now, stream)
     }
 }
 
 impl Agent {
-    /// The agent's own clock counts from its start.
+    /// Returns the agent's current time. Its monotonic clock starts at zero when the agent starts.
     pub(super) fn time(&self, now: Millis, wall: UnixMillis) -> Now {
         Now { mono: Mono(Duration::from_millis(now - self.booted)), wall }
     }
 
     fn wait_with(&mut self, event: Event) {
-        // Of the lists of peers the last one waits.
+        // Only the most recent peer list is kept.
         self.backlog.retain(|waiting| !matches!((waiting, &event), (Event::Peers(_), Event::Peers(_))));
         if !matches!(event, Event::Tick) {
             self.backlog.push(event);
@@ -117,7 +118,7 @@ impl World {
         self.machines.get_mut(node)?.agent.as_mut()
     }
 
-    /// It finds what the one before it left on disk.
+    /// Starts an agent with the state that the previous agent left on disk.
     pub(super) fn start_agent(&mut self, node: &NodeId) {
         let (now, wall) = (self.now, self.wall());
         let Some(machine) = self.machines.get_mut(node) else { return };
@@ -156,7 +157,7 @@ impl World {
         self.inventory_meets(node);
     }
 
-    /// One event, and all that the node wants done about it.
+    /// Delivers one event to the node and executes the resulting effects.
     pub(super) fn tell(&mut self, node: &NodeId, event: Event) {
         let (now, wall) = (self.now, self.wall());
         let Some(agent) = self.agent_mut(node) else { return };
@@ -168,7 +169,7 @@ impl World {
         self.mind_wake(node);
     }
 
-    /// The same a moment later; an agent that was started again meanwhile does not get it.
+    /// Delivers an event after a delay. The event is dropped if the agent restarts in the meantime.
     pub(super) fn tell_after(&mut self, delay: Millis, node: &NodeId, event: Event) {
         let Some(start) = self.agent(node).map(|agent| agent.start) else { return };
         let node = node.clone();
@@ -190,7 +191,7 @@ impl World {
         self.after(every, move |world| world.tick(&node, start));
     }
 
-    /// A tick when the node asked for one, beside those at its pace.
+    /// Schedules an extra tick if the node has asked to be woken before its next regular tick.
     fn mind_wake(&mut self, node: &NodeId) {
         let now = self.now;
         let Some(agent) = self.agent_mut(node) else { return };

@@ -1,21 +1,23 @@
-//! Several [`Node`]s in one process, on virtual time: the effects of one are events of the others.
+//! A deterministic simulation of a fleet. Several [`Node`]s run in one process on virtual time, and the effects of one
+//! node become events for the others.
 //!
 //! ```text
-//!            +---------------- gossip (what each said, some hundred ms later) ----------------+
+//!            +---------------- gossip (node state, delayed by a round or two) ----------------+
 //!            v                                                                                |
 //!  events -> Node::apply -> effects -+-> redis      leases, admission, terms ----------> answers, events
 //!            ^                       +-> cloud      a group for each role: machines come and go
 //!            |                       +-> server     the node's MediaMTX: paths and sessions
-//!            |                       +-> readers    workers that move, viewers that come back
-//!            +--- looks, polls, reports, answers <--+
+//!            |                       +-> readers    workers that move, viewers that reconnect
+//!            +--- samples, polls, reports, replies <+
 //! ```
-//! A run is a fleet, a script of what happens to it, and a seed. Delays are drawn from the seed, from what they are for and
-//! from the time, so one event more changes no other's. Every effect of every node becomes text ([`text`]), and the text of
-//! five runs ([`runs`]) is compared with what is stored in `recorded/` ([`recorded`]; `MTXFLEET_RECORD=1` writes it anew). After
-//! each event the [`invariants`] must hold: in these runs, in those of many seeds ([`seeds`]), and in those that assert what a
-//! fleet of whole processes is held to as well ([`fleet`]).
+//! A run consists of a fleet, a script and a seed. Each delay is derived from the seed, its purpose and the current
+//! time, so adding an event does not change the delays of other events.
 //!
-//! The models know as little of the node's inside as the edges do: events in, effects out.
+//! Every effect is written to a transcript ([`text`]). The transcripts of five scenarios ([`runs`]) are compared with
+//! the files in `recorded/` ([`recorded`]). Set `MTXFLEET_RECORD=1` to regenerate those files. The [`invariants`] are
+//! checked after every step of every run, including the randomized runs ([`seeds`]) and the scenario tests ([`fleet`]).
+//!
+//! Like the real adapters, the models drive a node only through events and effects.
 
 mod asking;
 mod balancer;
@@ -57,19 +59,19 @@ use text::Record;
 
 use crate::inventory::Inventory;
 
-/// Virtual time since the run began.
+/// Virtual time in milliseconds, counted from the start of the run.
 type Millis = u64;
 
-/// What happens at some time.
+/// An action that is scheduled for a point in virtual time.
 type Step = Box<dyn FnOnce(&mut World)>;
 
-/// When runs begin, by everybody's clock.
+/// The wall-clock time at the start of every run, in Unix milliseconds. All nodes share this clock.
 const WALL: u64 = 1_000_000;
 
 struct World {
     seed: u64,
     now: Millis,
-    /// By time, then in the order in which they were planned.
+    /// Pending steps, ordered by time and then by the order in which they were scheduled.
     steps: BTreeMap<(Millis, u64), Step>,
     planned: u64,
     random: Random,
@@ -78,21 +80,21 @@ struct World {
     redis: Redis,
     balancers: Vec<Balancer>,
     groups: BTreeMap<Role, Group>,
-    /// Of the machines that the cloud launches.
+    /// Builds the settings for each machine that the cloud launches.
     configure: fn(&str, Role) -> NodeSettings,
-    /// Of pulled cameras.
+    /// The inventory of pulled cameras.
     inventory: Option<Arc<Inventory>>,
     cameras: BTreeMap<StreamName, Camera>,
     workers: BTreeMap<WorkerId, Worker>,
     viewers: BTreeMap<u32, Viewer>,
     tickets: u64,
-    /// To operators, by ticket.
+    /// Responses to operator requests, by ticket.
     answers: BTreeMap<u64, Answer>,
-    /// Of cameras, while their node stayed in service.
+    /// Records of the camera handovers that happened outside a drain.
     handed_over: Vec<HandOverRecord>,
-    /// Whether a server that is started again works again.
+    /// Whether restarting MediaMTX repairs it.
     restarts_help: bool,
-    /// A camera is without an owner for no longer than this.
+    /// The maximum time that a camera may have no owner.
     owner_within: Millis,
     record: Record,
     judge: Judge,
@@ -130,23 +132,24 @@ impl World {
         UnixMillis(WALL + self.now)
     }
 
-    /// A number from `least` to `most`: always the same for one purpose, one `who` and one time.
+    /// Returns a pseudo-random number in `min..=max`. The same seed, purpose, subject and time always give the same
+    /// number.
     fn draw(&self, purpose: &str, who: &str, least: u64, most: u64) -> u64 {
         self.random.between(purpose, who, self.now, least, most)
     }
 
-    /// `step` happens `delay` from now.
+    /// Schedules `step` to run after `delay`.
     fn after(&mut self, delay: Millis, step: impl FnOnce(&mut Self) + 'static) {
         self.planned += 1;
         self.steps.insert((self.now + delay, self.planned), Box::new(step));
     }
 
-    /// Part of a script: `step` happens at this second of the run.
+    /// Schedules `step` to run at the given second of the run.
     fn at(&mut self, second: u64, step: impl FnOnce(&mut Self) + 'static) {
         self.after((second * 1_000).saturating_sub(self.now), step);
     }
 
-    /// Lets time pass until this second of the run.
+    /// Advances time to the given second of the run.
     fn run_until(&mut self, second: u64) {
         self.pass_until(second * 1_000);
     }
@@ -161,7 +164,7 @@ impl World {
         self.now = end;
     }
 
-    /// A machine with MediaMTX and an agent, which start now.
+    /// Adds a machine and starts its MediaMTX and agent immediately.
     fn add(&mut self, name: &str, role: Role) {
         self.add_with(Self::settings(name, role));
     }
@@ -172,7 +175,8 @@ impl World {
         self.start_agent(&node);
     }
 
-    /// As the tests' node has them, under a name of its own; it may become the orchestrator of its role.
+    /// Returns the default test settings for a node with this name. The node is a candidate for orchestrator of its
+    /// role.
     fn settings(name: &str, role: Role) -> NodeSettings {
         let mut settings = settings(role);
         settings.id = id(name);

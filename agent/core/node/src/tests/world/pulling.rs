@@ -1,4 +1,5 @@
-//! Cameras that the fleet connects to: the inventory, and MediaMTX's paths of them as their node orders them.
+//! Simulates pulled cameras. This module distributes the inventory, and adds and removes MediaMTX paths as each node
+//! requests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::inventory::Inventory;
 const KEY: ClusterKey = ClusterKey::new([7; 32]);
 
 impl World {
-    /// An ingestion node that takes its share of the inventory.
+    /// Returns the settings for an ingestion node that pulls its share of the inventory.
     pub(super) fn pulling(name: &str, role: Role) -> NodeSettings {
         let mut settings = Self::settings(name, role);
         let (settle, let_go_after) = (Duration::from_secs(5), Duration::from_secs(3));
@@ -26,7 +27,7 @@ impl World {
         settings
     }
 
-    /// Where each of these is had from its camera, in their order.
+    /// Returns the nodes that currently receive each stream from its camera, in the order of `streams`.
     pub(super) fn owners(&self, streams: &[StreamName]) -> Vec<(StreamName, NodeId)> {
         let owners = |stream: &StreamName| {
             let owns = self.machines.iter().filter(|(_, machine)| machine.owns(self.now, stream));
@@ -35,7 +36,7 @@ impl World {
         streams.iter().flat_map(owners).collect()
     }
 
-    /// Every ingestion node has this inventory from now on.
+    /// Replaces the inventory on every ingestion node with these cameras.
     pub(super) fn list_cameras(&mut self, names: &[&str]) {
         let entry = |name: &&str| format!("[[camera]]\nname = \"{name}\"\nurl = \"rtsp://10.0.0.1/{name}\"\n");
         let text: String = names.iter().map(entry).collect();
@@ -50,7 +51,7 @@ impl World {
         }
     }
 
-    /// The agent reads it.
+    /// Delivers the inventory to the node's agent, if that node pulls cameras.
     pub(super) fn inventory_meets(&mut self, node: &NodeId) {
         let takes = self.machines.get(node).is_some_and(|machine| machine.settings.cameras.is_some());
         if let Some(inventory) = self.inventory.clone().filter(|_| takes) {
@@ -74,7 +75,7 @@ impl World {
         self.after(delay, move |world| world.compare_pulls(&node));
     }
 
-    /// MediaMTX gets the paths that are ordered, and loses the others of ours.
+    /// Adds the requested camera paths to MediaMTX, and removes the agent's paths that are no longer requested.
     fn compare_pulls(&mut self, node: &NodeId) {
         let now = self.now;
         let Some(machine) = self.machines.get_mut(node).filter(|machine| machine.agent.is_some()) else { return };
@@ -102,7 +103,7 @@ impl World {
         self.tell(node, Event::PathsCompared(PullsReport { ours: wanted, ..PullsReport::default() }));
     }
 
-    /// Paths of the operator's own that MediaMTX must not have for now.
+    /// Closes paths from the operator's own configuration that the node wants removed from MediaMTX for now.
     pub(super) fn remove_paths(&mut self, node: &NodeId, streams: Vec<StreamName>) {
         let is_ingestion = self.machines.get(node).is_some_and(|m| m.settings.facts.role == Role::Ingestion);
         for stream in streams.into_iter().filter(|_| is_ingestion) {

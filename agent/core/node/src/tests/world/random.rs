@@ -1,4 +1,5 @@
-//! All that is random comes from one seed, without a state that one draw more would change.
+//! Stateless pseudo-random numbers for the simulation. Each number is a hash of the seed and its context, so an extra
+//! draw does not change any other draw.
 
 use mtxfleet_wire::{fnv1a, rendezvous_hash};
 

@@ -1,4 +1,5 @@
-//! Cameras that publish, AI workers and viewers: who comes, who moves as it is asked to, and who comes back when it was cut.
+//! Simulated clients: publishing cameras, AI workers and viewers. All of them reconnect after a disconnect, and workers
+//! also move their legs when a drain asks them to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,17 +12,17 @@ use super::server::{Cause, Session, Source, Who};
 use super::{Millis, World};
 use crate::event::{Event, Via};
 
-/// Between two attempts to connect.
+/// The delay between connection attempts.
 const TRY_AGAIN: Millis = 300;
-/// Then a reader asks the load balancer anew.
+/// After this many retries on one node, a reader goes back to the load balancer.
 const TRIES: u32 = 10;
 
 #[derive(Default)]
 pub(super) struct Camera {
     pub(super) is_pulled: bool,
-    /// Of one that publishes.
+    /// The number of times that a publishing camera has connected.
     pub(super) connections: u32,
-    /// Whoever disconnects it does not see it again.
+    /// Whether the camera never reconnects after a disconnect.
     pub(super) stays_away: bool,
 }
 
@@ -29,17 +30,17 @@ pub(super) struct Worker {
     pub(super) stream: StreamName,
     pub(super) legs: BTreeMap<LegId, Leg>,
     made: u32,
-    /// Times that it had no leg any more.
+    /// The number of times that the worker lost its last leg.
     pub(super) times_cut: u32,
-    /// Orders that were taken up; each comes several ways.
+    /// The notices (`false`) and move commands (`true`) already handled. Each can arrive over several channels.
     heard: BTreeSet<(DrainId, LegId, bool)>,
 }
 
 pub(super) struct Leg {
     pub(super) at: NodeId,
-    /// When its worker was first told that it has to move.
+    /// When the worker was first notified that this leg must move.
     pub(super) told: Option<Millis>,
-    /// It reads at the camera's next owner, until this drain orders it back or is over.
+    /// Set if the leg temporarily reads from the camera's next owner, until this drain moves the leg back or ends.
     bridges: Option<DrainId>,
 }
 
@@ -49,7 +50,7 @@ pub(super) struct Viewer {
 }
 
 impl World {
-    /// A camera that publishes through the load balancer.
+    /// Adds a camera that publishes through the load balancer.
     pub(super) fn add_camera(&mut self, stream: &str) {
         let stream = StreamName::new(stream).expect("valid");
         self.cameras.insert(stream.clone(), Camera::default());
@@ -76,7 +77,7 @@ impl World {
         self.read_anew(&worker);
     }
 
-    /// Through the stable URL.
+    /// Connects the worker through the load balancer, retrying until it succeeds.
     fn read_anew(&mut self, worker: &WorkerId) {
         let Some(stream) = self.workers.get(worker).map(|known| known.stream.clone()) else { return };
         let worker = worker.clone();
@@ -90,7 +91,8 @@ impl World {
         });
     }
 
-    /// `then` gets the new leg, or nothing when the node does not deliver.
+    /// Opens a leg to the node, with retries. `then` receives the new leg, or `None` if the node does not deliver the
+    /// stream.
     fn open_leg(
         &mut self,
         worker: &WorkerId,
@@ -103,7 +105,7 @@ impl World {
         let leg = LegId::new(format!("{worker}.{}", known.made + 1)).expect("valid");
         let who = Who::Worker(worker.clone(), leg.clone());
         if self.open_session(node, leg.as_str(), &stream, who) {
-            let known = self.workers.get_mut(worker).expect("it is the same");
+            let known = self.workers.get_mut(worker).expect("the worker still exists");
             known.made += 1;
             known.legs.insert(leg.clone(), Leg { at: node.clone(), told: None, bridges: None });
             return then(self, worker, Some(leg));
@@ -116,12 +118,12 @@ impl World {
         self.after(TRY_AGAIN, move |world| world.open_leg(&worker, &node, tried + 1, then));
     }
 
-    /// One that watches for so long, and then leaves for good.
+    /// Adds a viewer that watches for `stays` milliseconds and then leaves permanently.
     pub(super) fn add_viewer(&mut self, number: u32, stream: &str, stays: Millis) {
         self.viewer_comes(number, stream, stays, None);
     }
 
-    /// The same, by the node's own address at first.
+    /// Adds a viewer whose first connection goes directly to `node` instead of through the load balancer.
     pub(super) fn add_viewer_at(&mut self, number: u32, stream: &str, stays: Millis, node: &str) {
         self.viewer_comes(number, stream, stays, Some(NodeId::new(node).expect("valid")));
     }
@@ -160,7 +162,7 @@ impl World {
         self.after(TRY_AGAIN, move |world| world.watch(number, same, tried + 1));
     }
 
-    /// Whoever was cut comes back by itself.
+    /// Handles the end of a session on the client's side. A disconnected client reconnects automatically.
     pub(super) fn session_ended(&mut self, node: &NodeId, id: &str, session: Session, cause: Cause) {
         let Session { stream, who } = session;
         match who {
@@ -194,7 +196,8 @@ impl World {
         }
     }
 
-    /// An agent says something to whoever listens to it, and through Redis to everybody.
+    /// Delivers an agent's event to the workers that follow that agent. If `by_redis` is set and Redis is up, every
+    /// worker receives the event.
     pub(super) fn workers_hear(&mut self, by: &NodeId, event: &FleetEvent, by_redis: bool) {
         let concerns = matches!(
             event.what,
@@ -217,7 +220,7 @@ impl World {
         }
     }
 
-    /// The agent whose event stream a worker reads beside Redis.
+    /// Returns the agent whose event stream the worker subscribes to in addition to Redis.
     fn followed(&self, worker: &WorkerId) -> Option<NodeId> {
         let agents = self.machines.iter().filter(|(_, machine)| machine.agent.is_some()).map(|(node, _)| node);
         let score = |node: &NodeId| rendezvous_score(worker.as_str(), node.as_str(), 1.0);
@@ -245,7 +248,7 @@ impl World {
         }
     }
 
-    /// Those of its legs that it hears this about for the first time.
+    /// Returns the notices for this worker's legs that the worker has not handled yet, and marks them as handled.
     fn first_told(&mut self, worker: &WorkerId, drain: &DrainId, legs: &[LegNotice], moves: bool) -> Vec<LegNotice> {
         let now = self.now;
         let Some(known) = self.workers.get_mut(worker) else { return Vec::new() };
@@ -260,7 +263,7 @@ impl World {
         fresh
     }
 
-    /// Make before break: the new leg delivers beside the old one for a while.
+    /// Moves a leg make-before-break: the new leg overlaps with the old leg for a while.
     fn move_leg(&mut self, worker: &WorkerId, drain: &DrainId, notice: LegNotice) {
         let Some(target) = notice.candidates.first().map(|candidate| candidate.node.clone()) else { return };
         let overlap = self.draw("overlap", notice.leg.as_str(), 300, 1_200);
@@ -269,7 +272,7 @@ impl World {
             let Some(new_leg) = new_leg else {
                 let why = format!("{target} does not deliver");
                 let worker = worker.clone();
-                // Asked again, it tries again.
+                // Forget the command, so that the worker retries if the command is repeated.
                 if let Some(known) = world.workers.get_mut(&worker) {
                     known.heard.remove(&(drain.clone(), notice.leg.clone(), true));
                 }
@@ -295,7 +298,7 @@ impl World {
         });
     }
 
-    /// The worker closes it itself, so it does not come back.
+    /// Closes a leg from the worker's side, which does not trigger a reconnect.
     fn leave_leg(&mut self, worker: &WorkerId, leg: &LegId) {
         let left = self.workers.get_mut(worker).and_then(|known| known.legs.remove(leg));
         if let Some(Leg { at, .. }) = left {
@@ -303,7 +306,8 @@ impl World {
         }
     }
 
-    /// Nobody will order them back.
+    /// Moves the worker's temporary legs back to distribution nodes. The drain is over, so no move command will arrive
+    /// for them.
     fn end_bridges(&mut self, worker: &WorkerId, drain: &DrainId) {
         let Some(known) = self.workers.get(worker) else { return };
         let bridges = known.legs.iter().filter(|(_, leg)| leg.bridges.as_ref() == Some(drain));
@@ -319,7 +323,8 @@ impl World {
         }
     }
 
-    /// All agents read it in Redis; while that is away, one is told by HTTP and passes it on.
+    /// Sends a worker's report to all agents through Redis. While Redis is down, the report goes over HTTP to one
+    /// agent, which forwards it.
     fn report(&mut self, report: WorkerReport) {
         let (WorkerReport::Acknowledged { worker, .. }
         | WorkerReport::Moved { worker, .. }

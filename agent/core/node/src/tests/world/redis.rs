@@ -1,4 +1,5 @@
-//! Redis, as far as the scripts of `mtxfleet-registry` use it: one server that can be away, and loses nothing meanwhile.
+//! A model of Redis that covers what the `mtxfleet-registry` scripts use. It is a single server that can go down and
+//! keeps its data during an outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,21 +13,21 @@ use crate::effect::Projection;
 use crate::event::{Admission, Event};
 use crate::sizing::fenced::FencedWrites;
 
-/// Until a question is given up.
+/// The time after which a request to an unreachable Redis fails.
 const TIMEOUT: Millis = 1_000;
-/// Agents read anew which nodes the registry lists.
+/// The interval at which agents read the registry's node list.
 const LISTED_EVERY: Millis = 30_000;
 
 #[derive(Default)]
 pub(super) struct Redis {
     pub(super) is_away: bool,
     roles: BTreeMap<Role, OfRole>,
-    /// Drains under way.
+    /// The admitted drains that are in progress.
     places: BTreeMap<NodeId, (DrainId, Role)>,
-    /// Given back while Redis was away.
+    /// Admissions that were released while Redis was down. They are removed when Redis returns.
     to_release: BTreeSet<NodeId>,
     nodes: BTreeMap<NodeId, NodeState>,
-    /// Who wrote as an orchestrator, in which term.
+    /// The role, epoch and node of every accepted fenced write.
     writers: Vec<(Role, u64, NodeId)>,
 }
 
@@ -34,11 +35,11 @@ pub(super) struct Redis {
 struct OfRole {
     lease: Option<(LeaseHolder, Millis)>,
     term: Option<Token>,
-    /// Nobody acts before.
+    /// No orchestrator may act before this time.
     quiet: Millis,
 }
 
-/// What the admission script is asked.
+/// The arguments of the admission script.
 pub(super) struct AdmissionAsk {
     pub(super) drain: DrainId,
     pub(super) node: NodeId,
@@ -53,7 +54,7 @@ impl Redis {
         self.roles.entry(role).or_default()
     }
 
-    /// `lease.lua`.
+    /// Models `lease.lua`.
     fn lease(&mut self, now: Millis, order: &LeaseOrder) -> LeaseAnswer {
         let of = self.of(order.role);
         of.lease.take_if(|(_, ends)| *ends <= now);
@@ -85,7 +86,7 @@ impl Redis {
         }
     }
 
-    /// `admit.lua`.
+    /// Models `admit.lua`.
     fn admit(&mut self, ask: AdmissionAsk) -> Admission {
         let term = self.of(ask.role).term;
         if ask.plan.is_some() && ask.plan != term {
@@ -106,7 +107,7 @@ impl Redis {
         Admission::Admitted
     }
 
-    /// `fenced.lua`; nobody reads the decision.
+    /// Models `fenced.lua`. The decision is not stored, because no test reads it.
     fn fenced(&mut self, by: NodeId, writes: &FencedWrites) -> FencedAnswer {
         match self.of(writes.role).term {
             Some(term) if term == writes.token => {
@@ -117,7 +118,7 @@ impl Redis {
         }
     }
 
-    /// `project.lua`, as far as anybody reads it.
+    /// Models `project.lua`. Only node states are stored, because the tests read nothing else.
     pub(super) fn project(&mut self, projection: &Projection) {
         if self.is_away {
             return;
@@ -128,7 +129,7 @@ impl Redis {
         }
     }
 
-    /// As the registry lists it.
+    /// Returns the node's state in the registry.
     pub(super) fn state(&self, node: &NodeId) -> Option<NodeState> {
         self.nodes.get(node).copied()
     }
@@ -148,7 +149,8 @@ impl Redis {
 }
 
 impl World {
-    /// The script runs a moment from now; `away` is the answer where Redis does not give one.
+    /// Runs a script after a short delay and delivers its result. If Redis is down, `on_timeout` builds the event
+    /// instead.
     fn ask_redis(
         &mut self,
         node: &NodeId,
@@ -196,7 +198,7 @@ impl World {
         );
     }
 
-    /// An agent finds out whether Redis answers, at its start and when that changes.
+    /// Notifies an agent whether Redis is reachable. Called when the agent starts and when reachability changes.
     pub(super) fn redis_meets(&mut self, node: &NodeId) {
         let reachable = !self.redis.is_away;
         let delay = self.draw("reach", node.as_str(), 20, 900);
@@ -218,12 +220,12 @@ impl World {
         self.after(LISTED_EVERY, move |world| world.list_nodes(&node));
     }
 
-    /// It starts with nothing.
+    /// Discards all data, as a Redis restart without persistence does.
     pub(super) fn redis_is_emptied(&mut self) {
         self.redis = Redis { is_away: self.redis.is_away, ..Redis::default() };
     }
 
-    /// It goes away, or is back with what it has.
+    /// Takes Redis down, or brings it back with its data intact.
     pub(super) fn redis_goes(&mut self, is_away: bool) {
         self.record.fact(self.now, if is_away { "Redis is away" } else { "Redis is back" });
         self.redis.is_away = is_away;

@@ -1,4 +1,4 @@
-//! Runs whose text is stored: what the fleet does when this or that happens to it.
+//! Scenarios whose transcripts are compared with golden files, and the fleet builders that they share.
 
 mod cameras;
 mod drain;
@@ -15,7 +15,7 @@ use mtxfleet_wire::Role;
 use super::recorded::compare;
 use super::{NodeSettings, World};
 
-/// Six readers a distribution node, and windows of seconds where there are minutes.
+/// Returns a policy with six readers per distribution node, and a scale-in window of seconds instead of minutes.
 fn quick_policy() -> Policy {
     let policy = distribution_orchestrator::policy();
     Policy {
@@ -28,7 +28,7 @@ fn quick_policy() -> Policy {
     }
 }
 
-/// A machine of a cloud whose distribution nodes are sized by that policy.
+/// Returns the settings for a cloud machine. Distribution nodes use [`quick_policy`].
 fn quick(name: &str, role: Role) -> NodeSettings {
     let mut settings = World::in_a_cloud(name, role);
     (settings.drain.viewer_window, settings.drain.viewer_cut) = (Duration::from_secs(15), Duration::from_secs(5));
@@ -38,7 +38,8 @@ fn quick(name: &str, role: Role) -> NodeSettings {
     settings
 }
 
-/// Ingestion nodes with cameras that publish, and a worker for each; the distribution nodes are the cloud's.
+/// Creates two ingestion nodes with six publishing cameras and one worker per camera. The distribution nodes belong to
+/// a cloud group with the given minimum, maximum and initial size.
 fn cloud_fleet(seed: u64, least: u32, most: u32, first: u32) -> World {
     small_fleet(seed, &["ing-1", "ing-2"], 6, (least, most, first))
 }
@@ -56,7 +57,7 @@ pub(super) fn small_fleet(seed: u64, ingestion: &[&str], cameras: u32, (least, m
     world
 }
 
-/// So many viewers of six cameras, one every 300 ms from that second on, each of whom stays for so long.
+/// Adds viewers spread over six cameras, one every 300 ms starting at `second`. Each viewer watches for `stay` seconds.
 pub(super) fn crowd(world: &mut World, second: u64, viewers: std::ops::Range<u32>, stay: u64) {
     for (place, viewer) in viewers.enumerate() {
         let camera = viewer % 6 + 1;

@@ -1,11 +1,12 @@
-//! Many fleets, each with a fate of its own that its seed decides: nothing is compared, and the invariants must hold.
+//! Randomized runs in which the seed chooses the load and the faults. These runs have no golden files and only check
+//! the invariants.
 
 use mtxfleet_wire::Role;
 
 use super::World;
 use super::runs::{crowd, small_fleet};
 
-/// Seconds of each run. The first of them pass until an orchestrator is elected and everybody reads.
+/// The length of each run in seconds. The first seconds are spent electing an orchestrator and connecting the readers.
 const LASTS: u64 = 42;
 
 fn fate(seed: u64) -> World {
@@ -47,7 +48,7 @@ fn run(seeds: std::ops::Range<u64>) {
     }
 }
 
-// Two, so that they run beside each other.
+// The seeds are split over two tests so that they run in parallel.
 #[test]
 fn invariants_hold_whatever_happens() {
     run(100..108);

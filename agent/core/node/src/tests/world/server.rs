@@ -1,4 +1,5 @@
-//! MediaMTX on one machine: paths, and who is connected. What follows for those who are disconnected is in [`super::readers`].
+//! A model of MediaMTX on one machine, with its paths and sessions. [`super::readers`] models how clients react to a
+//! disconnect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,23 +8,23 @@ use mtxfleet_wire::{LegId, Mono, NodeId, Role, StreamName, UnixMillis, WorkerId}
 use super::{Millis, WALL, World};
 use crate::server::sample::{PathSample, Protocol, ServerProblem, ServerSample, SessionSample, SessionState};
 
-/// Every camera has 4 Mbit/s, and not a bit more in one second than in another.
+/// Every camera sends a constant 4 Mbit/s.
 const BYTES_PER_MS: u64 = 500;
 
-/// A path that was opened for readers closes so long after the last one left (`sourceOnDemandCloseAfter`).
+/// An on-demand path closes this long after its last reader leaves (`sourceOnDemandCloseAfter`).
 const CLOSES_AFTER: Millis = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Server {
-    /// It answers from then on; `None`: it is stopped.
+    /// The time from which the server responds, or `None` if it is stopped.
     up_at: Option<Millis>,
     pub(super) sessions: BTreeMap<String, Session>,
     pub(super) paths: BTreeMap<StreamName, Path>,
-    /// It runs, and does nothing since then.
+    /// The time at which the server hung, if it is hung.
     pub(super) hangs_since: Option<Millis>,
-    /// It takes readers, and gives them nothing.
+    /// Whether the server's streams are stalled, so that readers receive no data.
     pub(super) is_still: bool,
-    /// Cameras that it is to connect to, by the agent's orders.
+    /// The cameras that the agent has configured the server to pull.
     pub(super) configured: BTreeSet<StreamName>,
 }
 
@@ -35,11 +36,11 @@ pub(super) struct Session {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Who {
-    /// It publishes.
+    /// A publishing camera.
     Camera,
     /// The MediaMTX of a distribution node.
     Pull(NodeId),
-    /// The agent of this node, to keep the stream open.
+    /// The agent of this node, which reads the stream to keep it open.
     Warm(NodeId),
     Worker(WorkerId, LegId),
     Viewer(u32),
@@ -48,17 +49,17 @@ pub(super) enum Who {
 /// Why a session ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// Its reader wants to, or nobody reads any more.
+    /// The reader left, or the path closed because it had no readers.
     Left,
-    /// A node wants it to.
+    /// A node disconnected the session deliberately.
     Kicked,
-    /// A node wants its source gone.
+    /// A node deliberately disconnected the session's source.
     SourceKicked,
     Fault,
 }
 
 impl Cause {
-    /// For those who read from what ends.
+    /// Returns the cause that downstream readers see when their source ends for this cause.
     const fn further_on(self) -> Self {
         match self {
             Self::Kicked => Self::SourceKicked,
@@ -71,12 +72,12 @@ impl Cause {
 pub(super) struct Path {
     source: Source,
     since: Millis,
-    /// Nothing comes any more since then, and MediaMTX has not noticed.
+    /// The time at which data stopped arriving, if the path is stalled and MediaMTX has not noticed yet.
     still_since: Option<Millis>,
-    /// To readers, until `counted`.
+    /// The bytes sent to readers up to the time `counted`.
     sent: u64,
     counted: Millis,
-    /// Nobody reads since then.
+    /// The time at which the last reader left, if the path has no readers.
     idle_since: Option<Millis>,
 }
 
@@ -86,7 +87,7 @@ pub(super) enum Source {
     Publisher,
     /// MediaMTX connects to the camera.
     Camera,
-    /// MediaMTX reads it from its owner, while somebody reads it here.
+    /// MediaMTX pulls the stream from its owner on demand, while there are local readers.
     Owner(NodeId),
 }
 
@@ -99,7 +100,7 @@ impl Server {
         Self::default()
     }
 
-    /// Nothing comes any more, and MediaMTX waits.
+    /// Stalls a path: data stops arriving, but MediaMTX keeps the path open.
     pub(super) fn fall_still(&mut self, now: Millis, stream: &StreamName) {
         self.count(now, stream);
         if let Some(path) = self.paths.get_mut(stream) {
@@ -119,7 +120,7 @@ impl Server {
         self.sessions.values().filter(|session| session.stream == *stream && session.who != Who::Camera).count() as u64
     }
 
-    /// To be called before readers of the stream come or go.
+    /// Brings the path's count of sent bytes up to date. Call this before the number of readers changes.
     fn count(&mut self, now: Millis, stream: &StreamName) {
         let readers = self.readers(stream);
         if let Some(path) = self.paths.get_mut(stream) {
@@ -128,7 +129,7 @@ impl Server {
         }
     }
 
-    /// What the API says. `at`: the agent's own time.
+    /// Returns what the MediaMTX API would report. `at` is the time on the agent's own clock.
     pub(super) fn sample(&self, now: Millis, at: Mono) -> Result<ServerSample, ServerProblem> {
         if !self.is_up(now) {
             return Err(ServerProblem::Away("connection refused".to_owned()));
@@ -193,7 +194,7 @@ impl Session {
 }
 
 impl World {
-    /// A path that has its source; nothing happens where there is one already.
+    /// Opens a path with a connected source. Does nothing if the path is already open.
     pub(super) fn open_path(&mut self, node: &NodeId, stream: &StreamName, source: Source) {
         let now = self.now;
         let Some(machine) = self.machines.get_mut(node) else { return };
@@ -202,7 +203,7 @@ impl World {
         machine.server.paths.entry(stream.clone()).or_insert(path);
     }
 
-    /// Joins a path that is open. False: there is none.
+    /// Adds a session to a path. Returns false if the server is not delivering that stream.
     pub(super) fn open_session(&mut self, node: &NodeId, id: &str, stream: &StreamName, who: Who) -> bool {
         let now = self.now;
         let Some(machine) = self.machines.get_mut(node).filter(|machine| machine.server.delivers(now, stream)) else {
@@ -216,7 +217,7 @@ impl World {
         true
     }
 
-    /// The session ends.
+    /// Ends a session. If it was the last reader of an on-demand path, the path is scheduled to close.
     pub(super) fn close_session(&mut self, node: &NodeId, id: &str, cause: Cause) {
         let now = self.now;
         let Some(machine) = self.machines.get_mut(node) else { return };
@@ -238,7 +239,7 @@ impl World {
         self.session_ended(node, id, session, cause);
     }
 
-    /// The source has ended, so the path closes, and all who read it are cut.
+    /// Closes a path whose source has ended, and disconnects all of its readers.
     pub(super) fn close_path(&mut self, node: &NodeId, stream: &StreamName, cause: Cause) {
         let Some(machine) = self.machines.get_mut(node) else { return };
         let Some(path) = machine.server.paths.remove(stream) else { return };
@@ -252,7 +253,8 @@ impl World {
         }
     }
 
-    /// The server of a distribution node is asked for a stream that it has not open.
+    /// Starts pulling a stream from its owner, as a distribution node does when a reader requests a stream that is not
+    /// open.
     pub(super) fn pull_from_owner(&mut self, node: &NodeId, stream: &StreamName) {
         let now = self.now;
         let Some(machine) = self.machines.get_mut(node) else { return };

@@ -1,11 +1,12 @@
-//! What happened in a run, as text: each effect of each node is one line, but what says nothing new.
+//! Builds the transcript of a run. Each effect of each node becomes one line, unless the effect repeats earlier
+//! information.
 //!
 //! ```text
 //!   12.400 dist-2  Announce drain.phase worker migration
-//!   13.000 ======  Redis is away                              what the world does, and no node
+//!   13.000 ======  Redis is away                              an external event
 //! ```
-//! Numbers that tie an answer to its question, drain ids (a node and a time) and event ids are not in it. Of what comes again
-//! and again as it was ([`Words::News`], [`Words::Often`]) the end of the text has the counts.
+//! The transcript omits request numbers, drain IDs (a node and a time) and event IDs. Repeated effects
+//! ([`Entry::OnChange`], [`Entry::CountOnly`]) are counted, and the counts are listed at the end.
 
 mod events;
 mod words;
@@ -22,20 +23,20 @@ use words::{Streams, Words, words};
 #[derive(Default)]
 pub(super) struct Record {
     text: String,
-    /// What each node said last, by the name of the effect.
+    /// The last value recorded for each node and effect name.
     last: BTreeMap<(NodeId, &'static str), String>,
     streams: BTreeMap<NodeId, Streams>,
     left_out: BTreeMap<NodeId, BTreeMap<&'static str, u32>>,
 }
 
 impl Record {
-    /// Something that no node does.
+    /// Records an external event, such as an injected fault or an operator command.
     pub(super) fn fact(&mut self, now: Millis, what: impl std::fmt::Display) {
         self.line(now, "======", what);
     }
 
     pub(super) fn effect(&mut self, now: Millis, node: &NodeId, effect: &Effect) {
-        // What the verdict says of a run is for its own tests.
+        // Problem events are omitted, because the health summary has its own tests.
         if matches!(effect, Effect::Announce(event) if event.what.name().starts_with("problem.")) {
             return;
         }
@@ -55,17 +56,17 @@ impl Record {
         self.line(now, node.as_str(), format_args!("{name} {line}"));
     }
 
-    /// The whole text.
+    /// Returns the whole transcript, followed by the counts of omitted effects.
     pub(super) fn finish(mut self) -> String {
         self.text.push_str("\nleft out, since it said nothing new\n");
         for (node, counts) in &self.left_out {
             let counts: Vec<String> = counts.iter().map(|(name, count)| format!("{name} {count}")).collect();
-            writeln!(self.text, "{node}: {}", counts.join(", ")).expect("a string takes all");
+            writeln!(self.text, "{node}: {}", counts.join(", ")).expect("writing to a String cannot fail");
         }
         self.text
     }
 
-    /// The last lines so far.
+    /// Returns the last `lines` lines recorded so far.
     pub(super) fn tail(&self, lines: usize) -> String {
         let all: Vec<&str> = self.text.lines().collect();
         all[all.len().saturating_sub(lines)..].join("\n")
@@ -73,14 +74,14 @@ impl Record {
 
     fn line(&mut self, now: Millis, who: &str, what: impl std::fmt::Display) {
         let line = format!("{:>4}.{:03} {who:<7} {what}", now / 1_000, now % 1_000);
-        writeln!(self.text, "{}", line.trim_end()).expect("a string takes all");
+        writeln!(self.text, "{}", line.trim_end()).expect("writing to a String cannot fail");
     }
 
     fn leave_out(&mut self, node: &NodeId, name: &'static str) {
         *self.left_out.entry(node.clone()).or_default().entry(name).or_default() += 1;
     }
 
-    /// Only streams that are not as they were said last.
+    /// Describes the streams that have changed or disappeared since the node's previous report.
     fn changed_streams(&mut self, node: &NodeId, now: Streams) -> String {
         let before = self.streams.insert(node.clone(), now.clone()).unwrap_or_default();
         let is_news = |(stream, (words, _)): &(&StreamName, &(String, String))| {

@@ -1,4 +1,4 @@
-//! Load balancers that ask no more, and those that nobody is to miss.
+//! Tests when a load balancer that has stopped polling is reported as a problem, and when it is not.
 
 use super::*;
 use crate::effect::BalancerWord;
@@ -20,7 +20,7 @@ fn a_balancer_that_asks_no_more_is_told_and_so_is_a_node_that_none_asks_beside_o
     assert_eq!(told(&verdict(&world)), [("balancer_silent", vec!["d"])]);
 }
 
-/// So many seconds in which these ask; why the verdict misses any then.
+/// Lets the named balancers poll for `seconds`, then returns the detail text of each reported problem.
 fn ask(world: &mut World, seconds: u64, balancers: &[&str]) -> Vec<String> {
     for _ in 0..seconds {
         for name in balancers {
@@ -35,10 +35,10 @@ fn ask(world: &mut World, seconds: u64, balancers: &[&str]) -> Vec<String> {
 #[test]
 fn one_of_two_balancers_that_asks_no_more_is_missed_for_a_while_or_until_it_is_forgotten() {
     let mut world = world();
-    let silent = ["nothing comes from lb-2"];
+    let silent = ["no polls from lb-2"];
     assert_eq!(ask(&mut world, 200, &["lb-1", "lb-2"]), [] as [&str; 0]);
     assert_eq!(ask(&mut world, 60, &["lb-1"]), silent);
-    assert_eq!(ask(&mut world, 180, &["lb-1"]), [] as [&str; 0], "for as long as it had asked");
+    assert_eq!(ask(&mut world, 180, &["lb-1"]), [] as [&str; 0], "a balancer is reported for as long as it had been polling");
     ask(&mut world, 200, &["lb-1", "lb-2"]);
     assert_eq!(ask(&mut world, 60, &["lb-1"]), silent);
     world.apply(Event::ForgetOrdered { stream: StreamName::new("lb-2").expect("valid") });
@@ -47,7 +47,7 @@ fn one_of_two_balancers_that_asks_no_more_is_missed_for_a_while_or_until_it_is_f
 
 #[test]
 fn a_balancer_that_a_later_one_replaced_is_not_missed_unless_both_had_asked_for_long() {
-    for (both, missed) in [(120, &[] as &[&str]), (700, &["nothing comes from lb-1"])] {
+    for (both, missed) in [(120, &[] as &[&str]), (700, &["no polls from lb-1"])] {
         let mut world = world();
         ask(&mut world, 100, &["lb-1"]);
         assert_eq!(ask(&mut world, both, &["lb-1", "lb-2"]), [] as [&str; 0]);

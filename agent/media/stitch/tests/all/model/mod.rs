@@ -1,10 +1,10 @@
-//! A camera, its relays and a worker, in model time: what a stitch is tested against.
+//! Simulates a camera, its relays and a worker for testing the stitch.
 //!
-//! The [`Source`] holds every access unit of every track as NAL units and as the packets the camera sent. A [`Leg`]
-//! brings those packets late, in its own numbers, packetised anew, with some missing. [`run`] is a worker: it opens
-//! legs, closes the old ones once they are covered, and records what came out. `check` is in [`verdict`].
+//! A [`Source`] holds every access unit of every track, both as NAL units and as packets. A [`Leg`] delivers those
+//! packets with a delay, and may renumber, repacketize or lose them. [`run`] acts as the worker: it opens legs, closes
+//! old legs once they are covered, and records the output. [`check`] verifies that output.
 
-// Each test file uses a part of it.
+// Each test file uses only part of the model.
 #![allow(dead_code, unused_imports)]
 
 pub mod source;
@@ -15,7 +15,8 @@ pub use source::{Kind, Source, SourceConfig};
 pub use verdict::{check, expected_content};
 pub use worker::{Leg, Loss, Run, Spaces, run};
 
-/// So many cases of a property; `PROPTEST_CASES` overrides. 2,000 run in about a minute each in release.
+/// Configures a property test to run `usual` cases, unless `PROPTEST_CASES` is set. 2,000 cases take about a minute in
+/// a release build.
 pub fn cases(usual: u32) -> proptest::prelude::ProptestConfig {
     let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(usual);
     proptest::prelude::ProptestConfig { cases, failure_persistence: None, ..Default::default() }

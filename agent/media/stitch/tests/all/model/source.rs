@@ -1,4 +1,4 @@
-//! The camera: access units of several tracks, and their packets.
+//! A simulated camera that generates access units and packets for several tracks.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use mtxfleet_stitch::{Codec, RtpPacket, TrackConfig};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// One slice a picture.
+    /// H.264 with one slice per frame.
     H264,
-    /// As x264 writes it with sliced threads.
+    /// H.264 with several slices per frame, as x264 produces with sliced threads.
     H264Slices,
     H265,
-    /// Marker on every packet, as AAC has.
+    /// Audio with a marker bit on every packet, like AAC.
     Audio,
-    /// No marker at all, as G.711 and Opus have it.
+    /// Audio without marker bits, like G.711 and Opus.
     UnmarkedAudio,
-    /// Pictures of several packets of which none says that it is the first, as the stitch sees MJPEG and metadata.
+    /// Multi-packet units whose first packet is not recognizable. This is how the stitch sees MJPEG and metadata.
     Opaque,
 }
 
@@ -57,9 +57,10 @@ pub struct SourceConfig {
     pub first_timestamp: u32,
     /// Decode order differs from display order: timestamps run backwards.
     pub b_frames: bool,
-    /// Of a hundred pictures, how many are followed by up to eight exact repeats of them.
+    /// The percentage of frames that are followed by up to eight exact repeats.
     pub stills_percent: u64,
-    /// Keyframes come with access unit delimiter and parameter sets in one STAP-A, or with each in its own packet.
+    /// If true, a keyframe's access unit delimiter and parameter sets share one STAP-A. Otherwise each parameter set
+    /// has its own packet.
     pub aggregate: bool,
     /// Largest NAL unit, in bytes.
     pub max_nal: usize,
@@ -76,18 +77,18 @@ pub struct SourceTrack {
 }
 
 pub struct SourceUnit {
-    /// Extended timestamp, in the camera's space.
+    /// The extended timestamp on the camera's timeline.
     pub time: i64,
     /// When its first packet leaves the camera.
     pub sent: Duration,
     pub nals: Vec<Vec<u8>>,
-    /// As the camera sent them.
+    /// The packets as the camera sent them.
     pub packets: Vec<RtpPacket>,
     /// Extended number of the first packet.
     pub first_seq: i64,
 }
 
-/// Payload bytes of the camera's packets.
+/// The maximum payload size of the camera's packets, in bytes.
 pub const CAMERA_MTU: usize = 400;
 
 fn bytes(random: &mut Random, length: usize) -> Vec<u8> {
@@ -111,7 +112,7 @@ impl Source {
 }
 
 fn units(config: &SourceConfig, kind: Kind, track: u64) -> Vec<SourceUnit> {
-    // `holes.rs` keeps what random runs found by its seed: with other bytes it would show nothing.
+    // The cases in `holes.rs` depend on the exact bytes that their seeds generate, so this formula must not change.
     let seed = (config.seed ^ (track << 56)).wrapping_mul(2).wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut random = Random::new(seed);
     let count = (config.length.as_millis() / kind.interval().as_millis()) as u64;
@@ -126,12 +127,12 @@ fn units(config: &SourceConfig, kind: Kind, track: u64) -> Vec<SourceUnit> {
         repeats = if repeats > 0 { repeats - 1 } else { 0 };
         if key || repeats == 0 || nals.is_empty() {
             nals = picture(config, kind, key, &mut random);
-            // Not of keyframes: their repeats would be keyframes.
+            // Keyframes are not repeated, because the repeats would also be keyframes.
             if !key && random.below(100) < config.stills_percent {
                 repeats = 1 + random.below(8);
             }
         }
-        // Each P is sent before the two B that it follows in time.
+        // Each P-frame is sent before the two B-frames that are displayed before it.
         let display = match (config.b_frames && video, index % 3) {
             (false, _) => index,
             (true, 0) => index + 2,
@@ -180,13 +181,14 @@ fn picture(config: &SourceConfig, kind: Kind, key: bool, random: &mut Random) ->
         }
     }
     if !config.aggregate && key && kind.codec() != Codec::Other {
-        // Without the delimiter, a unit that lost its first packet cannot be told from a whole one.
+        // Without the delimiter, a unit that lost its first packet looks complete.
         nals.remove(0);
     }
     nals
 }
 
-/// RFC 6184 and RFC 7798: parameter sets in one aggregate when several stand together, larger NAL units in fragments.
+/// Packetizes NAL units according to RFC 6184 and RFC 7798. Consecutive parameter sets are aggregated, and large NAL
+/// units are fragmented.
 pub fn packetise(kind: Kind, nals: &[Vec<u8>], first_seq: i64, time: i64, mtu: usize) -> Vec<RtpPacket> {
     let codec = kind.codec();
     let header = if codec == Codec::H264 { 1 } else { 2 };

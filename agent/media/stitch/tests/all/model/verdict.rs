@@ -1,5 +1,5 @@
-//! What must hold of every run: each unit that some leg brought whole comes out once, in order, equal to the camera's;
-//! what no leg brought is announced, to the packet.
+//! The invariants of every run. Each unit that any leg delivered completely is emitted once, in order and unmodified.
+//! Every other unit is reported as lost, with an exact packet count.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,8 @@ use mtxfleet_stitch::{AccessUnit, Codec, Discontinuity, DiscontinuityKind, Outpu
 use super::source::{Kind, Source, SourceUnit};
 use super::worker::Run;
 
-/// Panics with what does not hold. `exact`: all legs have the camera's packets, so losses are counted to the packet.
+/// Panics if the run violates an invariant. Set `exact` if all legs carry the camera's own packets, to also check the
+/// packet counts of losses.
 pub fn check(source: &Source, run: &Run, exact: bool) {
     for track in 0..source.tracks.len() {
         check_track(source, run, track, exact);
@@ -31,7 +32,7 @@ fn check_track(source: &Source, run: &Run, track: usize, exact: bool) {
                 announced = Some(*discontinuity);
             }
             Output::Unit(unit) if unit.track == TrackId(track) => {
-                // Where 32 bits began is up to whoever sees the first packet.
+                // The leg that sees the first packet determines how the 32-bit timestamps are unwrapped.
                 let shift = *shift.get_or_insert_with(|| {
                     let same = |time: &&i64| **time as u32 == unit.rtp_time as u32;
                     by_time.keys().find(same).map_or(0, |time| time - unit.rtp_time)
@@ -70,8 +71,8 @@ fn check_track(source: &Source, run: &Run, track: usize, exact: bool) {
                             }
                         }
                         (expected, announced) => panic!(
-                            "track {track}: between {before} and {index} {expected:?} packets are lost, \
-                             announced was {announced:?}"
+                            "track {track}: expected a loss of {expected:?} packets between units {before} \
+                             and {index}, but the stitch reported {announced:?}"
                         ),
                     }
                 }
@@ -80,14 +81,14 @@ fn check_track(source: &Source, run: &Run, track: usize, exact: bool) {
             _ => {}
         }
     }
-    let first = emitted.iter().position(Option::is_some).expect("something came out");
+    let first = emitted.iter().position(Option::is_some).expect("at least one unit was emitted");
     for index in first..units.len() {
-        // A single packet without marker before a gap is no unit yet while such packets are new to the stitch.
+        // Until the stitch has learned that each unmarked packet is a unit, it drops such a packet before a gap.
         let unlearned = source.tracks[track].kind == Kind::UnmarkedAudio && index < first + 12;
         if emitted[index].is_some() || unlearned {
             continue;
         }
-        // A leg that was opened after the output had gone on cannot help any more.
+        // A leg that opened after the output had passed this unit could not have supplied it.
         let went_on = emitted[index..].iter().flatten().min();
         let brought = (0..run.keys.len()).find(|leg| {
             let pushed = run.pushed[*leg][track].get(&index).copied().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Relays and the worker that reads from them, in model time.
+//! Simulated relays and the worker that reads from them.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -7,28 +7,28 @@ use mtxfleet_stitch::{AccessUnit, Counters, Discontinuity, LegKey, Output, RtpPa
 
 use super::source::{CAMERA_MTU, Source, packetise};
 
-/// What a relay does to numbers and packets.
+/// How a relay changes the numbering and packetization of the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spaces {
     /// Passes packets through.
     Same,
-    /// Numbers and timestamps of its own, as when the camera is pulled twice.
+    /// Uses its own sequence numbers and timestamps, as when the camera is pulled twice.
     Other { sequence: u16, timestamp: u32 },
-    /// The camera's timestamps; packets split, so numbers drift away.
+    /// Keeps the camera's timestamps but splits packets, so the sequence numbers drift.
     Split,
 }
 
 #[derive(Clone, Debug)]
 pub struct Leg {
     pub opened: Duration,
-    /// How much later than the camera's, packets come.
+    /// How long packets take to travel from the camera over this leg.
     pub delay: Duration,
     pub spaces: Spaces,
-    /// Ends by itself.
+    /// The time at which the connection fails, if it does.
     pub dies: Option<Duration>,
 }
 
-/// Packets that one leg does not bring: on a track, from the `packet`th one of the `unit`th unit.
+/// A run of `count` packets that one leg loses on one track, starting at packet `packet` of unit `unit`.
 #[derive(Clone, Copy, Debug)]
 pub struct Loss {
     pub leg: usize,
@@ -38,13 +38,13 @@ pub struct Loss {
     pub count: usize,
 }
 
-/// What came out, and what had gone in.
+/// The inputs and outputs of one simulation.
 pub struct Run {
     pub outputs: Vec<(Duration, Output)>,
     pub counters: Counters,
     /// For each leg and track, how many packets of each unit were pushed.
     pub pushed: Vec<Vec<BTreeMap<usize, usize>>>,
-    /// For each leg and track, how many packets each unit has there.
+    /// For each leg and track, the total number of packets in each unit.
     pub packets: Vec<Vec<Vec<usize>>>,
     pub keys: Vec<LegKey>,
     pub opened: Vec<Duration>,
@@ -68,7 +68,7 @@ impl Run {
     }
 }
 
-/// Packets of a unit leave the camera spread over this.
+/// The time over which the camera sends the packets of one unit.
 pub const SPREAD: Duration = Duration::from_millis(8);
 pub const TICK: Duration = Duration::from_millis(50);
 
@@ -80,7 +80,7 @@ struct Delivery {
     packet: RtpPacket,
 }
 
-/// Reads `source` over `legs` until its end. A leg's elders are closed `close_after` its cover.
+/// Reads all of `source` over `legs`. Older legs are closed `close_after` after a newer leg covers them.
 pub fn run(source: &Source, legs: &[Leg], losses: &[Loss], config: StitchConfig, close_after: Duration) -> Run {
     let mut packets = Vec::new();
     let mut deliveries = Vec::new();
@@ -163,7 +163,7 @@ impl Worker {
     fn collect(&mut self, now: Duration) {
         while let Some(output) = self.stitch.poll() {
             if let Output::Covered { leg, lossless } = &output {
-                let index = self.run.keys.iter().position(|key| key == leg).expect("a key that was given");
+                let index = self.run.keys.iter().position(|key| key == leg).expect("the key belongs to an opened leg");
                 self.run.covered.insert(index, (now, *lossless));
             }
             self.run.outputs.push((now, output));
@@ -171,7 +171,7 @@ impl Worker {
     }
 }
 
-/// All packets of a leg, from its opening on; returns how many each unit has on each track.
+/// Schedules every packet that a leg delivers after it opens. Returns the packet count of each unit on each track.
 fn deliver(
     source: &Source,
     index: usize,
@@ -221,7 +221,7 @@ fn deliver(
     counts
 }
 
-/// The packets of a loss, across units, counted in the camera's packets.
+/// Lists the (unit, packet) positions that a loss covers, counted in the camera's packets.
 fn following(source: &Source, loss: &Loss) -> Vec<(usize, usize)> {
     let units = &source.tracks[loss.track].units;
     let mut lost = Vec::new();

@@ -40,10 +40,10 @@ fn order(legs: Vec<LegNotice>) -> FleetEvent {
     event(EventKind::DrainMove(MoveOrder { drain, node, legs }))
 }
 
-/// What `data:` holds.
+/// Parses the event in a frame's `data:` line.
 fn read(frame: &Bytes) -> FleetEvent {
     let text = std::str::from_utf8(frame).expect("UTF-8");
-    let data = text.lines().find_map(|line| line.strip_prefix("data: ")).expect("there");
+    let data = text.lines().find_map(|line| line.strip_prefix("data: ")).expect("a data line");
     serde_json::from_str(data).expect("an event")
 }
 
@@ -58,7 +58,7 @@ fn a_drain_of_224_legs_costs_400_workers_a_third_of_a_megabyte_and_not_eighty() 
         frames.iter().filter_map(|frame| frame.share(&own)).map(|bytes| bytes.len()).sum::<usize>()
     };
     let own: usize = (0..WORKERS).map(told).sum();
-    assert!(all > 75_000_000 && own < 333_000, "{own} bytes, and {all} where each is told everything");
+    assert!(all > 75_000_000 && own < 333_000, "{own} bytes with filtering, {all} without");
 }
 
 #[test]

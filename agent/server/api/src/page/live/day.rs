@@ -1,5 +1,5 @@
-//! The last day of each cluster: what it carried, how many nodes served, and what was decided. Kept by every agent from what it
-//! hears; one that starts takes over what the oldest of the others has.
+//! The last 24 hours of each cluster for the status page: load, serving nodes and scaling decisions. Every agent
+//! records this from gossip. A newly started agent copies the earlier history from the longest-running agent.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,20 +15,20 @@ use crate::Snapshot;
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// Milliseconds that are one figure.
+/// The duration of one time slot, in milliseconds.
 const STEP: u64 = 5 * 60 * 1_000;
 const DAY: u64 = 24 * 60 * 60 * 1_000;
 
-/// Decisions that are kept: what was decided every few minutes is seen in the figures, too.
+/// The number of decisions kept. If a cluster scales more often, the node counts still show it.
 const DECIDED: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Day {
     step: u64,
-    /// When each begins, the fewest nodes that served in it, the most readers or cameras, and how many nodes those needed at most, where
-    /// somebody sizes the cluster.
+    /// For each time slot: its start, the minimum number of serving nodes, the peak number of readers or cameras, and
+    /// the peak number of nodes needed (if the cluster is autoscaled).
     slots: Vec<(u64, u32, u64, Option<f32>)>,
-    /// When it was decided last, whether the cluster grew, and what it was.
+    /// For each decision: its time, whether it added capacity, and its description.
     decided: Vec<(u64, bool, String)>,
 }
 
@@ -38,12 +38,12 @@ impl Default for Day {
     }
 }
 
-/// Of both clusters, for all who keep it, learn it and show it.
+/// The history of both clusters. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct Days(Arc<Mutex<BTreeMap<Role, Day>>>);
 
 impl Days {
-    /// Looks until it is dropped.
+    /// Samples the snapshot periodically until the future is dropped.
     pub async fn keep(self, snapshots: watch::Receiver<Arc<Snapshot>>) {
         let mut every = interval(LOOK_EVERY);
         loop {
@@ -53,7 +53,7 @@ impl Days {
         }
     }
 
-    /// Takes over what another agent's page has of the time before this one. That of another release may say nothing here.
+    /// Imports earlier history from another agent's `/page.json`. Data in an incompatible format is ignored.
     pub fn learn(&self, page: &[u8]) {
         #[derive(Deserialize)]
         struct Page {
@@ -71,7 +71,7 @@ impl Days {
     }
 }
 
-/// Takes in what is so now.
+/// Adds the current state to the history.
 fn look(days: &mut BTreeMap<Role, Day>, now: &Snapshot) {
     for role in [Role::Ingestion, Role::Distribution] {
         let of_role = now.fleet.members.iter().filter(|member| member.facts.as_ref().is_some_and(|of| of.role == role));
@@ -94,11 +94,12 @@ fn look(days: &mut BTreeMap<Role, Day>, now: &Snapshot) {
     }
 }
 
-/// In nodes; `None` where that was decided before.
+/// Returns the number of nodes that the load needed at the last decision, or `None` if that decision is older than one
+/// slot.
 fn needed(last: &DecisionView, now: UnixMillis) -> Option<f32> {
     let is_of_now = now.since(last.last).as_millis() < u128::from(STEP);
     let nodes = last.inputs.loads.iter().filter(|load| load.per_node > 0.0).map(|load| load.known / load.per_node);
-    // To a tenth, so that it seldom is another.
+    // Round to one decimal place, so that the value rarely changes.
     nodes.reduce(f64::max).filter(|_| is_of_now).map(|nodes| ((nodes * 10.0).round() / 10.0) as f32)
 }
 
@@ -137,13 +138,13 @@ impl Day {
         self.decided.drain(..older);
     }
 
-    /// Takes over what another agent saw before this one.
+    /// Imports the part of another agent's history that precedes this agent's.
     fn learn(&mut self, other: Self) {
         let first = self.slots.first().map_or(u64::MAX, |slot| slot.0);
         if other.step == STEP {
             self.slots.splice(0..0, other.slots.into_iter().filter(|slot| slot.0 < first));
             self.decided.extend(other.decided.into_iter().filter(|(at, ..)| *at < first));
-            // Of the last ones this agent may have heard by gossip.
+            // This agent may already know the most recent decisions from gossip.
             self.decided.sort_by_key(|(at, ..)| *at);
             self.decided.dedup_by_key(|(at, ..)| *at);
         }
@@ -188,7 +189,7 @@ mod tests {
             ..(*crate::example::decision(Role::Distribution, 1)).clone()
         };
         [1, 2].map(shrinks).iter().for_each(|decision| early.decide(decision));
-        // Gossip tells of the last ones, however old they are.
+        // Gossip carries the most recent decisions regardless of their age.
         late.decide(&shrinks(2));
         late.learn(early);
         assert_eq!(late.decided.iter().map(|(at, ..)| *at).collect::<Vec<_>>(), [1, 2]);

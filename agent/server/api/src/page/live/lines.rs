@@ -1,4 +1,5 @@
-//! The lines themselves: what the page shows of each thing, with figures that stay as they are for a while.
+//! Builds the status page's lines from a snapshot, one keyed JSON value per displayed item. Numbers are rounded so that
+//! lines change rarely.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,39 +17,40 @@ use super::day::Days;
 use super::moves::Moves;
 use crate::Snapshot;
 
-/// So many streams, or workers, are shown whatever ails them; of more the page asks for those that are well when somebody wants to
-/// see them.
+/// Up to this many streams or workers are always sent. Beyond it, healthy ones are sent only when the page asks for all
+/// of them.
 const FEW: usize = 200;
 
-/// Of streams that change hands, and of nodes that have a stream.
+/// The maximum number of names listed, both for the streams in a drain and for the nodes that serve a stream.
 const NAMED: usize = 5;
 
-/// A report is said every second; what is older says so, in steps of as much.
+/// Nodes report every second. A report older than this is shown as stale, with its age rounded down to a multiple of
+/// this value.
 const OLD_MS: u64 = 5_000;
-/// Workers write every 3 s.
+/// Workers publish a record every 3 s. A worker whose record is older than this is shown as not responding.
 const SILENT_MS: u64 = 10_000;
 
 #[derive(Debug)]
 pub struct Line {
     pub json: Box<RawValue>,
-    /// One of many that nothing ails.
+    /// Whether this is a healthy item in a long list, which is sent only on request.
     pub is_detail: bool,
 }
 
-/// By their keys.
+/// Builds all lines, by key.
 pub fn of(now: &Snapshot, found: &Found, days: &Days, moves: &mut Moves) -> BTreeMap<String, Line> {
     let mut lines = Lines::default();
     let HealthView { well, summary, problems, .. } = &now.health;
     lines.add("health", &json!({ "well": well, "summary": summary, "problems": problems }));
     let fleet = &now.fleet;
     let loads = fleet.members.iter().filter_map(|member| member.load.as_ref());
-    // Before a stream's name: where it is to be seen. Empty: nowhere.
+    // The URL prefix at which streams can be watched, or empty if there is none.
     let watch = loads.map(|load| load.watch.as_str()).max().unwrap_or_default();
-    // A page of another version is loaded anew.
+    // The page reloads itself when the agent's version changes.
     let agent = env!("CARGO_PKG_VERSION");
     lines.add("fleet", &json!({ "cluster": fleet.cluster, "seen_by": fleet.seen_by, "agent": agent, "watch": watch }));
     for view in &now.orchestrators {
-        // Its decisions have a line each.
+        // Each decision gets its own line below.
         lines.add(&format!("role/{}", view.role), &OrchestratorView { decisions: Vec::new(), ..view.clone() });
         for view in &view.decisions {
             let key = format!("decision/{}/{:020}.{}", view.role, view.first.0, view.number);
@@ -91,7 +93,7 @@ impl Lines {
             .into_iter()
             .map(|(name, views)| (name, Stream::of(&views, &Through::of(balancers, Some(name)))))
             .collect();
-        // Who only tries to get one does not have it.
+        // A node that is still trying to connect to a camera does not count as its owner.
         let there = streams.iter().filter(|(_, stream)| stream.ready);
         moves.see(there.filter_map(|(name, stream)| Some((*name, stream.owner?, stream.since))));
         self.add("moves", moves.last());
@@ -102,7 +104,7 @@ impl Lines {
         }
     }
 
-    /// None before they were read.
+    /// Adds the workers, or nothing if their records have not been read yet.
     fn add_workers(&mut self, found: &Found, at: UnixMillis, problems: &[Problem]) {
         let (records, left_out, why): (&[WorkerRecord], usize, &str) = match found {
             Some(Ok(found)) => (&found.records, found.left_out, ""),
@@ -111,7 +113,8 @@ impl Lines {
         };
         let lost = || problems.iter().filter(|problem| problem.problem == FRAMES_LOST.id);
         let named: BTreeSet<&str> = lost().flat_map(|problem| &problem.concerns).map(|who| who.name.as_str()).collect();
-        // The verdict names the first of them. Any that ever lost some may be among the others.
+        // The health summary lists only the first affected workers. If it omits some, any worker that has ever lost
+        // frames may be one of them.
         let has_more = lost().any(|problem| problem.more > 0);
         let told = |record: &WorkerRecord| {
             let name = format!("{}/{}", record.worker, record.stream);
@@ -133,9 +136,9 @@ impl Lines {
 struct Counts<'a> {
     count: usize,
     ailing: usize,
-    /// Of more than this, those that are well are told on demand.
+    /// If `count` exceeds this, healthy items are sent only on request.
     few: usize,
-    /// They cannot be read now.
+    /// The reason why the items cannot currently be read.
     #[serde(skip_serializing_if = "str::is_empty")]
     why: &'a str,
 }
@@ -144,7 +147,7 @@ fn decision(view: &DecisionView, at: UnixMillis) -> Value {
     let load = |load: &MetricView| json!([load.metric, rounded(load.known as u64), load.missing]);
     json!({
         "first": view.first,
-        // `null`: it is decided so now.
+        // `null` means that the decision is still current.
         "last": (at.since(view.last).as_millis() as u64 > 2 * OLD_MS).then_some(view.last),
         "effect": view.effect,
         "outcome": view.outcome,
@@ -185,13 +188,13 @@ fn load(load: &LoadReport, at: UnixMillis) -> Value {
         "anybody_publishes": load.anybody_publishes == Some(true),
         "notes": load.notes,
         "health": load.health,
-        // How old these figures are, milliseconds, where they are not of now.
+        // The age of the report in milliseconds, if it is stale.
         "old": (old > 0).then_some(old),
     })
 }
 
-/// Those that are other ones every second, apart from the rest, and in this order: cameras, workers, viewers, bits in, bits out,
-/// percent of CPU and of memory, bytes free, packets thrown away.
+/// Returns the metrics that change every second, which get a line of their own. The order is: cameras, workers,
+/// viewers, inbound bit/s, outbound bit/s, CPU percent, memory percent, free disk bytes, discarded packets.
 fn figures(load: &LoadReport) -> [Option<u64>; 9] {
     let percent = |share: f32| (share * 100.0).round() as u64;
     [
@@ -209,7 +212,7 @@ fn figures(load: &LoadReport) -> [Option<u64>; 9] {
 
 fn drain(report: &DrainReport) -> Value {
     let first = |order: &[u8]| report.nodes.get(usize::from(*order.first()?));
-    // The first of the streams that change hands, and where to.
+    // The first few streams being moved, each with its preferred target node.
     let streams: Vec<_> = report.streams.iter().take(NAMED).map(|(name, order)| (name, first(order))).collect();
     json!({
         "id": report.id,
@@ -225,7 +228,7 @@ fn drain(report: &DrainReport) -> Value {
 
 #[derive(Serialize)]
 struct Stream<'a> {
-    /// The ingestion node that has it from its camera, and since when.
+    /// The ingestion node that receives the stream from its camera.
     owner: Option<&'a NodeId>,
     since: UnixMillis,
     ready: bool,
@@ -235,7 +238,7 @@ struct Stream<'a> {
     bitrate: Option<u64>,
     workers: usize,
     readers: u32,
-    /// The first of the nodes that it is read at.
+    /// The first few distribution nodes that serve the stream.
     at: Vec<&'a NodeId>,
     more: usize,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -243,16 +246,16 @@ struct Stream<'a> {
 }
 
 impl<'a> Stream<'a> {
-    /// All that nodes say of one stream.
+    /// Merges all nodes' reports on one stream.
     fn of(views: &[&'a StreamView], through: &Through<'_>) -> Self {
         let rank = |view: &&&StreamView| (view.stream.flowing, view.stream.ready, view.stream.claim);
         let owner = views.iter().filter(|view| view.stream.owned).max_by_key(rank);
-        // Without an owner it is as good as where it is read.
+        // If the stream has no owner, use the best report from a distribution node.
         let best = owner.or_else(|| views.iter().max_by_key(rank)).map(|view| &view.stream);
         let read_at: Vec<&NodeId> = views.iter().filter(|view| !view.stream.owned).map(|view| &view.node).collect();
         let at: Vec<&NodeId> = read_at.iter().copied().take(NAMED).collect();
         let readers = views.iter().map(|view| view.stream.readers);
-        // One may read at two nodes.
+        // Count distinct workers, because one worker may have legs on two nodes.
         let legs = views.iter().flat_map(|view| &view.stream.legs);
         Self {
             owner: owner.map(|view| &view.node),
@@ -281,9 +284,10 @@ struct Worker {
     missed: u64,
     replayed: u64,
     behind_ms: Option<u64>,
-    /// It has written nothing for so long, milliseconds.
+    /// The time in milliseconds since the worker's last record, if that record is stale.
     silent: Option<u64>,
-    /// The verdict has it, or may have it: what it lost in its whole life is no ill of now.
+    /// Whether the health summary reports, or may report, this worker as losing frames. The lifetime loss counters
+    /// alone do not indicate a current problem.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     loses: bool,
 }
@@ -311,7 +315,7 @@ impl Worker {
     }
 }
 
-/// To two digits.
+/// Rounds down to two significant digits.
 pub fn rounded(figure: u64) -> u64 {
     let mut unit = 1;
     while figure / unit >= 100 {

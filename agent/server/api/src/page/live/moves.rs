@@ -1,17 +1,19 @@
-//! Which cameras went from one ingestion node to another, lately: seen by who has them, whoever moved them and why.
+//! Tracks recent moves of cameras between ingestion nodes, for the status page. It detects moves from changes of owner,
+//! whatever their cause.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use mtxfleet_wire::{NodeId, StreamName, UnixMillis};
 use serde::Serialize;
 
-/// Moves that are shown: of one drain all cameras are one.
+/// The number of moves shown. The cameras of one drain normally count as one move.
 const KEPT: usize = 20;
-/// Cameras that went the same way within so long are told together.
+/// Cameras that move between the same two nodes within this time are grouped.
 const TOGETHER_MS: u64 = 60_000;
-/// Of those, so many by name.
+/// The maximum number of cameras listed by name in one move.
 const NAMED: usize = 5;
-/// Streams that are gone, and are remembered: a camera may be back elsewhere in a moment.
+/// The number of vanished streams whose last owner is remembered, because their cameras may soon reconnect to another
+/// node.
 const GONE: usize = 1_000;
 
 #[derive(Debug, Default)]
@@ -24,14 +26,14 @@ pub struct Moves {
 pub struct Move {
     pub from: NodeId,
     pub to: NodeId,
-    /// When the first of them was there, by that node's clock.
+    /// When the first camera arrived, by the target node's clock.
     pub at: UnixMillis,
     pub streams: Vec<StreamName>,
     pub more: usize,
 }
 
 impl Moves {
-    /// Takes in who has which stream now, and since when.
+    /// Records the current owner of each stream and the time at which it became the owner.
     pub fn see<'a>(&mut self, owned: impl Iterator<Item = (&'a StreamName, &'a NodeId, UnixMillis)>) {
         let mut now = BTreeMap::new();
         for (stream, owner, since) in owned {
@@ -55,7 +57,7 @@ impl Moves {
         self.last.truncate(KEPT);
     }
 
-    /// The newest first.
+    /// Returns the recent moves, newest first.
     pub const fn last(&self) -> &VecDeque<Move> {
         &self.last
     }
@@ -71,7 +73,7 @@ mod tests {
         let cameras: Vec<StreamName> = (0..9).map(|n| StreamName::new(format!("cam{n}")).expect("valid")).collect();
         let mut moves = Moves::default();
         moves.see(cameras.iter().map(|camera| (camera, &one, UnixMillis(1))));
-        // They are disconnected, and away for a moment.
+        // The cameras are disconnected for a moment.
         moves.see(std::iter::empty());
         assert_eq!(moves.last().len(), 0);
         moves.see(cameras.iter().take(1).map(|camera| (camera, &one, UnixMillis(4_000))));

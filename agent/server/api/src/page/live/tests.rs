@@ -10,7 +10,7 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).expect("valid")
 }
 
-/// A fleet at some second, in which every figure is another one each second.
+/// Builds a snapshot for the given second. The nodes' metrics change every second.
 fn fleet(nodes: usize, streams: usize, second: u64) -> Snapshot {
     let at = UnixMillis(1_760_000_000_000 + 1_000 * second);
     let flicker = |size: u64| size + size / 100 * (second * 7 % 11);
@@ -79,7 +79,7 @@ impl Page {
         let asked = NewsQuery { since: self.since.clone(), all: all.then_some(1) };
         self.now += LOOK_EVERY;
         let Current { answer, has_news, .. } = self.live.look(self.now, &Arc::new(now), None, &asked);
-        let answer = answer.expect("there is room");
+        let answer = answer.expect("the budget should have room");
         self.bytes = answer.len();
         let answer: Value = serde_json::from_slice(&answer).expect("JSON");
         let is_empty = keys(&answer).is_empty() && answer["gone"] == serde_json::json!([]);
@@ -123,7 +123,7 @@ fn a_page_gets_everything_once_and_then_what_changed_and_what_went() {
     assert_eq!(keys(&changed), ["health", "streams"]);
     assert_eq!(changed["gone"], serde_json::json!(["figures/dist-1", "node/dist-1", "stream/site/camera-2"]));
 
-    // What was said by another run of the agent, or by nobody, is no ground to stand on.
+    // A version from another run of the agent, or an invalid one, yields a full response.
     for since in ["1.1", "nonsense", "99999999999999999999.1"] {
         page.since = since.to_owned();
         assert_eq!(page.ask(fleet(2, 3, 3), false)["whole"], Value::Bool(true), "{since}");
@@ -134,7 +134,7 @@ fn a_page_gets_everything_once_and_then_what_changed_and_what_went() {
 fn a_hundred_nodes_and_two_thousand_streams_cost_a_page_little() {
     let mut page = Page::new();
     let first = page.ask(fleet(100, 2_000, 0), false);
-    assert_eq!(keys(&first).iter().filter(|key| key.starts_with("stream/")).count(), 1, "the one that is ill");
+    assert_eq!(keys(&first).iter().filter(|key| key.starts_with("stream/")).count(), 1, "only the unhealthy stream should be sent");
     assert!(page.bytes < 60_000, "{} bytes", page.bytes);
     let mut most = 0;
     for second in 1..20 {
@@ -145,7 +145,7 @@ fn a_hundred_nodes_and_two_thousand_streams_cost_a_page_little() {
     page.since.clear();
     assert_eq!(keys(&page.ask(fleet(100, 2_000, 20), true)).len(), 2_000 + 2 * 100 + 4);
     let files = [include_str!("../index.html"), include_str!("../page.css"), include_str!("../page.js")];
-    assert!(files.iter().map(|file| file.len()).sum::<usize>() < 75_000, "the page and its first answer are 150 kB");
+    assert!(files.iter().map(|file| file.len()).sum::<usize>() < 75_000, "the page and its first response must stay below 150 kB");
 }
 
 #[test]
@@ -161,12 +161,12 @@ fn a_worker_that_lost_frames_ails_for_as_long_as_the_verdict_has_it_or_may_have_
         updated: snapshot.fleet.at,
     };
     let found = FoundWorkers { records: vec![record], ..FoundWorkers::default() };
-    page.live.workers.lock().expect("whole").found = Some(Ok(Arc::new(found)));
+    page.live.workers.lock().expect("lock").found = Some(Ok(Arc::new(found)));
     let mut ailing = |snapshot: &Snapshot| {
         let lines = page.ask(snapshot.clone(), false)["lines"].take();
         (lines["workers"]["ailing"].clone(), lines["worker/anpr-1/site/camera-0"]["loses"].clone())
     };
-    assert_eq!(ailing(&snapshot), (0.into(), Value::Null), "who knows when that was");
+    assert_eq!(ailing(&snapshot), (0.into(), Value::Null), "past losses alone should not flag a worker");
     for (named, more, expected) in [
         ("anpr-2/site/camera-0", 1, (1.into(), true.into())),
         ("anpr-2/site/camera-0", 0, (0.into(), Value::Null)),
@@ -190,7 +190,7 @@ fn who_was_away_for_long_gets_everything() {
     let mut page = Page::new();
     page.ask(fleet(1, 1, 0), false);
     let long_ago = page.since.clone();
-    // Twice 4,000 streams that went are remembered, and three times as many are not.
+    // Two rounds of 4,000 removals fit in the tombstone list, but three do not.
     for (times, whole) in [(2, false), (1, true)] {
         for _ in 0..times {
             page.ask(fleet(1, 4_001, 0), false);
@@ -208,9 +208,9 @@ fn few_answers_are_kept_however_many_different_ones_are_asked_for() {
     let run = page.live.run;
     for version in 0..40 {
         let asked = NewsQuery { since: format!("{run}.{version}"), all: None };
-        page.live.look(page.now + LOOK_EVERY, &now, None, &asked).answer.expect("there is room");
+        page.live.look(page.now + LOOK_EVERY, &now, None, &asked).answer.expect("the budget should have room");
     }
-    assert!(page.live.state.lock().expect("whole").answers.len() <= ANSWERS);
+    assert!(page.live.state.lock().expect("lock").answers.len() <= ANSWERS);
 }
 
 #[tokio::test(start_paused = true)]
@@ -219,7 +219,7 @@ async fn who_asks_waits_for_news_and_hears_within_seconds_that_there_are_none() 
     let (snapshot, shown) = watch::channel(Arc::new(fleet(1, 1, 0)));
     let ask = async |since: &str| {
         let (asked, before) = (NewsQuery { since: since.to_owned(), all: None }, Instant::now());
-        let answer = live.answer(shown.clone(), None, &asked).await.expect("there is room");
+        let answer = live.answer(shown.clone(), None, &asked).await.expect("the budget should have room");
         let answer: Value = serde_json::from_slice(&answer).expect("JSON");
         (answer, before.elapsed())
     };
@@ -230,7 +230,7 @@ async fn who_asks_waits_for_news_and_hears_within_seconds_that_there_are_none() 
     assert!(keys(&nothing).is_empty() && waited >= NEWS_WITHIN, "{nothing} after {waited:?}");
     let happens = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        // Nothing that is shown changes, and then, a moment later, a figure.
+        // First publish a snapshot with no visible change, then one with a changed metric.
         snapshot.send_replace(Arc::new(fleet(1, 1, 0)));
         tokio::time::sleep(Duration::from_millis(1)).await;
         snapshot.send_replace(Arc::new(fleet(1, 1, 1)));

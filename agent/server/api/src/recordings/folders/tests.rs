@@ -2,7 +2,7 @@ use std::fs::File;
 
 use super::*;
 
-/// More than a month of half minutes.
+/// More than a month of 30 s segments.
 const FILES: u64 = 100_000;
 const LENGTH: u64 = 30_000;
 
@@ -10,7 +10,7 @@ fn name(file: u64) -> OsString {
     format!("{:012}.mp4", file * LENGTH).into()
 }
 
-/// Each run has a thousand of them, and one in a hundred is damaged.
+/// Returns a synthetic header. Each run has 1,000 segments, and one file in 100 is corrupt.
 fn made_up(name: &OsStr) -> Option<Head> {
     let start: u64 = name.to_str()?.strip_suffix(".mp4")?.parse().ok()?;
     let file = start / LENGTH;
@@ -33,7 +33,7 @@ fn of_a_hundred_thousand_files_those_near_a_time_are_opened_and_each_once() {
     };
     for file in [0, 17, FILES / 2, FILES - 1] {
         let near = Selection::Near(UnixMillis(file * LENGTH + LENGTH / 2));
-        // The damaged ones among them are tried again.
+        // Corrupt files are not cached, so the second request opens them again.
         for most_opened in [2 * NEAR + 50, 50] {
             let (found, opened) = ask(near);
             assert!(found.contains(&file) && found.is_sorted() && found.len() <= 2 * NEAR, "{file}: {found:?}");
@@ -41,7 +41,7 @@ fn of_a_hundred_thousand_files_those_near_a_time_are_opened_and_each_once() {
         }
     }
     let (all, opened) = ask(Selection::Between(UnixMillis(0), UnixMillis(u64::MAX)));
-    assert_eq!((all.len(), all.last()), (NEWEST, Some(&(FILES - 1))), "the newest");
+    assert_eq!((all.len(), all.last()), (NEWEST, Some(&(FILES - 1))), "the newest segments should be returned");
     assert!(opened <= NEWEST + 100, "{opened} files were opened");
     let (some, _) = ask(Selection::Between(UnixMillis(5_000 * LENGTH + 1), UnixMillis(5_003 * LENGTH)));
     assert_eq!(some, [5_000, 5_001, 5_002, 5_003]);
@@ -49,15 +49,15 @@ fn of_a_hundred_thousand_files_those_near_a_time_are_opened_and_each_once() {
 
 #[test]
 fn what_follows_a_segment_is_found_once_it_is_there_and_what_is_gone_is_forgotten() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let path = folder.path();
-    // So that the next change gives it another time for sure.
+    // Backdate the directory, so that the next change is certain to alter its modification time.
     let changed_long_ago = |days: u64| {
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(days * 86_400);
-        File::open(path).and_then(|folder| folder.set_modified(time)).expect("its time is set");
+        File::open(path).and_then(|folder| folder.set_modified(time)).expect("set the modification time");
     };
     let (began, mut known) = (Instant::now(), Folder::default());
-    // The numbers from this one on, and how many segments are known to be the last.
+    // Returns the segment numbers from `number` onwards, and how many segments are cached as the last of their run.
     let mut follow = |number: u64, after: u64| -> (Vec<u64>, usize) {
         let now = began + Duration::from_millis(after);
         let found = known.of_run(path, ("run 0", number), now, &mut made_up);
@@ -66,18 +66,18 @@ fn what_follows_a_segment_is_found_once_it_is_there_and_what_is_gone_is_forgotte
     let make = |number: u64| drop(File::create(path.join(name(number))).expect("a file"));
     make(1);
     changed_long_ago(1);
-    assert_eq!(follow(1, 0), (vec![1], 0), "the next may have the same time");
+    assert_eq!(follow(1, 0), (vec![1], 0), "a new file could still get the same modification time");
     assert_eq!(follow(1, 200), (vec![1], 1));
     make(2);
     assert_eq!(follow(1, 210), (vec![1, 2], 0));
     changed_long_ago(2);
     assert_eq!(follow(1, 220), (vec![1, 2], 0));
-    fs::remove_file(path.join(name(1))).expect("it was there");
+    fs::remove_file(path.join(name(1))).expect("remove the file");
     assert_eq!(follow(1, 230), (vec![2], 0));
     changed_long_ago(3);
     assert_eq!(follow(2, 240), (vec![2], 0));
     assert_eq!(follow(2, 440), (vec![2], 1));
-    // A file system that dates no folders.
+    // Simulate a file system that does not update directory modification times.
     make(3);
     changed_long_ago(3);
     assert_eq!(follow(2, 450), (vec![2], 1));

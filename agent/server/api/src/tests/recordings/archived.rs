@@ -1,4 +1,4 @@
-//! Nodes and an archive that have parts of the same stream.
+//! Tests in which a node and the archive each have part of the same stream.
 
 use mtxfleet_ai_client::segment::Index;
 use mtxfleet_archive::Archive;
@@ -14,15 +14,15 @@ fn archive_at(storage: std::net::SocketAddr) -> Archive {
     let url = format!("http://{storage}/recordings/berlin").parse().expect("a URL");
     let keys = Some(("AKIDEXAMPLE".to_owned(), Secret::new("secret")));
     let settings = settings::Archive { url, region: Some("eu-central-1".to_owned()), keys };
-    Archive::new(&settings, None).expect("on this machine")
+    Archive::new(&settings, None).expect("create the archive client")
 }
 
 #[tokio::test]
 async fn what_its_node_has_deleted_comes_from_the_archive_and_the_rest_from_the_node() {
     let store = Store::default();
-    // Two seconds from 15:22:30 on; the node begins at 15:22:33.
+    // The archive has two seconds from 15:22:30. The node's recording starts at 15:22:33.
     store.hold("site/cam3/1795447350000-1795447352000-r-0.mp4", segment(0, 1_795_447_350));
-    // The file with which the node's own recording begins: more follows there.
+    // The archive also has the node's first file, but the node has more after it.
     store.hold("site/cam3/1795447353817-1795447355817-s-0.mp4", segment(0, 1_795_447_353));
     let mut settings = tokens();
     settings.playback.server = Some(playback_server().await);
@@ -36,15 +36,15 @@ async fn what_its_node_has_deleted_comes_from_the_archive_and_the_rest_from_the_
     let index = Index::read(&archived[..]).expect("a file");
     assert_eq!((status, index.frames.len()), (200, 50));
     assert_eq!(play("34").await, (200, MP4.to_vec()));
-    // The archive has nothing of that time.
+    // The archive has nothing for this time.
     assert_eq!(play("33").await, (200, MP4.to_vec()));
 }
 
 #[tokio::test]
 async fn who_resumes_hears_of_one_node_while_another_and_the_archive_are_silent() {
-    let folder = tempfile::tempdir().expect("a folder");
+    let folder = tempfile::tempdir().expect("create a temporary directory");
     let of_path = folder.path().join("site/cam1");
-    std::fs::create_dir_all(&of_path).expect("a folder");
+    std::fs::create_dir_all(&of_path).expect("create a temporary directory");
     std::fs::write(of_path.join("0.mp4"), segment(0, 1_000)).expect("a file");
     let listen = async || TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let (node, storage) = (listen().await, listen().await);
@@ -62,7 +62,7 @@ async fn who_resumes_hears_of_one_node_while_another_and_the_archive_are_silent(
     api.snapshot.send_replace(Arc::new(snapshot));
 
     let two_seconds = async {
-        let asked = [node.accept().await.expect("asked"), storage.accept().await.expect("asked, too")];
+        let asked = [node.accept().await.expect("a connection"), storage.accept().await.expect("a connection")];
         tokio::time::pause();
         tokio::time::advance(Duration::from_secs(2)).await;
         tokio::time::resume();
@@ -74,5 +74,5 @@ async fn who_resumes_hears_of_one_node_while_another_and_the_archive_are_silent(
     assert_eq!((status, view.segments.len()), (200, 1), "{view:?}");
     let unanswered: Vec<&str> = view.unanswered.iter().map(|node| node.node.as_str()).collect();
     assert_eq!(unanswered, ["i2", "archive"]);
-    assert_eq!(view.unanswered[1].why, "it does not answer in time");
+    assert_eq!(view.unanswered[1].why, "the archive did not respond in time");
 }

@@ -1,4 +1,4 @@
-//! Pulled cameras that move to a node that comes, away from it in a drain, and back.
+//! Tests that pulled cameras move to a joining node, move away when that node drains, and move back afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +13,12 @@ const CAMERAS: [&str; 6] = ["cam1", "cam2", "cam3", "cam4", "cam5", "cam6"];
 
 fn pulls(name: &str) -> NodeSettings {
     let mut settings = World::pulling(name, INGESTION);
-    // Of two, one may go.
+    // Allow one of the two nodes to drain.
     settings.minimum = 1;
     settings
 }
 
-/// One ingestion node with all cameras, and a worker on each.
+/// Creates a fleet in which one ingestion node pulls all cameras, with one worker per camera.
 fn fleet(seed: u64) -> World {
     let mut world = World::new(seed);
     world.add_with(pulls("ing-1"));
@@ -30,16 +30,16 @@ fn fleet(seed: u64) -> World {
     for camera in CAMERAS {
         world.add_worker(&format!("worker-{camera}"), camera);
     }
-    world.wait("all to read", 20, all_read);
+    world.wait("all workers to connect", 20, all_read);
     world.run_until(20);
     world
 }
 
-/// Waits until each camera delivers where it is placed among these nodes, and nowhere else.
+/// Waits until each camera is delivered only by the node that placement assigns to it among `nodes`.
 fn wait_placed(world: &mut World, nodes: &[&str]) -> BTreeMap<StreamName, NodeId> {
     let nodes: BTreeSet<NodeId> = nodes.iter().map(|node| id(node)).collect();
     let expected: Vec<(StreamName, NodeId)> = placement::place(&names(&CAMERAS), &nodes).into_iter().collect();
-    world.wait("cameras at their places", MOVED_WITHIN, |world| world.owners(&names(&CAMERAS)) == expected);
+    world.wait("cameras to reach their assigned nodes", MOVED_WITHIN, |world| world.owners(&names(&CAMERAS)) == expected);
     expected.into_iter().collect()
 }
 
@@ -50,7 +50,7 @@ fn workers_lose_nothing_when_a_node_comes_is_drained_and_comes_back() {
     let both = wait_placed(&mut world, &["ing-1", "ing-2"]);
     let moved: Vec<&StreamName> = both.iter().filter(|(_, node)| **node == id("ing-2")).map(|(name, _)| name).collect();
     assert!(!moved.is_empty(), "nothing moves, so this proves nothing");
-    world.wait("the hand-over to be said", 20, |world| !world.handed_over.is_empty());
+    world.wait("the handover to be announced", 20, |world| !world.handed_over.is_empty());
     let said: Vec<&StreamName> = world.handed_over.iter().flat_map(|record| record.moved.keys()).collect();
     assert_eq!(said, moved);
     assert!(world.handed_over.iter().all(|record| record.cut.is_empty() && record.kept.is_empty()));
@@ -59,7 +59,7 @@ fn workers_lose_nothing_when_a_node_comes_is_drained_and_comes_back() {
     world.run_until(world.now / 1_000 + 3);
     let ticket = world.order_drain("ing-2", false);
     world.answer(ticket).expect("admitted");
-    world.wait("the drain's end", MOVED_WITHIN, |world| world.drain_record("ing-2").is_some());
+    world.wait("the drain to finish", MOVED_WITHIN, |world| world.drain_record("ing-2").is_some());
     let record = world.drain_record("ing-2").expect("it ended");
     assert_eq!(record.outcome, DrainOutcome::Completed, "{record:#?}");
     assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
@@ -70,7 +70,7 @@ fn workers_lose_nothing_when_a_node_comes_is_drained_and_comes_back() {
     wait_placed(&mut world, &["ing-1"]);
 
     let ticket = world.undrain("ing-2");
-    world.answer(ticket).expect("it comes back");
+    world.answer(ticket).expect("the undrain is accepted");
     assert_eq!(wait_placed(&mut world, &["ing-1", "ing-2"]), both);
     world.run_until(world.now / 1_000 + 5);
     assert!(all_read(&world));

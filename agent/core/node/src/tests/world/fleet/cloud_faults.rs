@@ -1,4 +1,5 @@
-//! A cloud that misbehaves in every way, and an orchestrator that is frozen meanwhile and comes back with its old plan.
+//! Tests the orchestrator's use of the cloud API. The main scenario injects a series of cloud faults while the first
+//! orchestrator is frozen, and then resumes that orchestrator with its stale plan.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use super::{DISTRIBUTION, INGESTION, NodeSettings, World, orchestrator, policy, 
 
 const WITHIN: u64 = 120;
 const FROZEN_FOR: u64 = 30_000;
-/// Four a node: four nodes are wanted.
+/// At four readers per node, this many readers need four nodes.
 const READERS: u32 = 13;
 const WANTED: u32 = 4;
 
@@ -48,7 +49,7 @@ fn at_rest_a_group_is_listed_by_one_node_once_in_15_s_and_nothing_else_is_asked_
     let before = world.groups[&DISTRIBUTION].listed;
     world.run_until(120 + 600);
     let group = &world.groups[&DISTRIBUTION];
-    // The next one is 15 s after the answer to the last.
+    // Each listing starts 15 s after the response to the previous one.
     assert!((36..=40).contains(&(group.listed - before)), "{} listings in 600 s", group.listed - before);
     assert_eq!((group.told, group.instances.len()), (0, 2));
 }
@@ -67,8 +68,8 @@ fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_missing
     let old_plan = plan(&world).expect("there").id;
     world.run_until(12);
 
-    // Thirteen readers at a node that carries four, from a moment on in which the leader hangs and the cloud lists a half.
-    // It will not end the instance that hangs either, so that this one comes back.
+    // Thirteen readers arrive at a node sized for four. At the same moment the leader freezes and listings become
+    // incomplete. The cloud also refuses to terminate the frozen instance, so that the old leader can resume later.
     let faults = world.faults(DISTRIBUTION);
     faults.lists_half = true;
     faults.keeps = Some(InstanceId::new(format!("i-{}", frozen.node)).expect("valid"));
@@ -80,51 +81,52 @@ fn a_cloud_that_misbehaves_while_a_leader_is_frozen_is_asked_for_what_is_missing
     let (other, followed) = world.next_leader(DISTRIBUTION, Some(&frozen), 30);
     assert!(followed <= 7.5 && other.epoch > old_plan.epoch, "{other:?} acts only after {followed} s");
 
-    // A part of a listing: nothing is asked for on it.
+    // The orchestrator does not change the desired size while the listing is incomplete.
     wait_said(&mut world, "does not say that these are all");
     wait_said(&mut world, "ask for 4 node(s)");
     assert_eq!(world.groups[&DISTRIBUTION].told, 0);
 
-    // It takes the number and launches nothing. It keeps the dead one, whose place is filled. Then it fails and throttles, too.
+    // The cloud accepts the desired size but launches nothing. It still refuses to terminate the frozen instance, so
+    // one extra instance is requested. Then calls also fail and are throttled.
     let faults = world.faults(DISTRIBUTION);
     (faults.lists_half, faults.launches_nothing) = (false, true);
     wait_said(&mut world, "it is needed");
     wait_group(&mut world, WANTED + 1, 2);
     (world.faults(DISTRIBUTION).fails, world.faults(DISTRIBUTION).throttles) = (2, 1);
-    wait_said(&mut world, "failed, as told");
-    wait_said(&mut world, "too many calls, as told");
+    wait_said(&mut world, "injected failure");
+    wait_said(&mut world, "injected throttling");
     wait_said(&mut world, "the cloud has 2 instances where 5 are desired, and has launched none");
 
-    // It launches two for each.
+    // The cloud launches two instances for each missing one.
     let faults = world.faults(DISTRIBUTION);
     (faults.launches_nothing, faults.launches_twice) = (false, true);
     wait_group(&mut world, WANTED + 1, 8);
     world.faults(DISTRIBUTION).launches_twice = false;
     wait_said(&mut world, "instances where 5 are desired");
     let told = world.groups[&DISTRIBUTION].told;
-    assert!(told <= 3, "{told} calls for what was missing");
+    assert!(told <= 3, "{told} calls to set the desired size");
 
-    // What the frozen one wanted is of a term that is over.
+    // The frozen leader's plan belongs to an expired term.
     world.pass_until(world.now.max(frozen_at + FROZEN_FOR));
-    assert_eq!(world.leader(DISTRIBUTION), Some(other.clone()), "one term, all along");
+    assert_eq!(world.leader(DISTRIBUTION), Some(other.clone()), "the term must not have changed");
     world.freeze_machine(frozen.node.as_str(), false);
-    world.wait("the one that was frozen to follow", 30, |world| {
+    world.wait("the resumed node to follow the new leader", 30, |world| {
         let Some(view) = world.orchestrator(&frozen.node, DISTRIBUTION) else { return false };
-        // It may be the first that is drained.
+        // The resumed node is idle if it is the first node to be drained.
         let follows = matches!(view.standing, StandingView::Following | StandingView::Idle);
         follows && view.epoch == Some(other.epoch) && view.plan.is_some_and(|plan| plan.id.epoch > old_plan.epoch)
     });
 
-    // Of the eight nodes that there were then four are wanted: what is too much is drained, one at a time.
+    // Only four of the eight nodes are needed, so the surplus nodes are drained one at a time.
     world.faults(DISTRIBUTION).keeps = None;
     wait_group(&mut world, WANTED, WANTED as usize);
     world.wait("all of them to serve", WITHIN, |world| serving(world, DISTRIBUTION) == WANTED as usize);
     assert_eq!(world.groups[&DISTRIBUTION].launched, 2 + 6, "three were missing, and the cloud launched each twice");
 
-    // Every term had one orchestrator, and none was written to after the next.
+    // Each term had one orchestrator, and no write from an old term was accepted after a newer term began.
     let writers = world.redis.writers(DISTRIBUTION);
     for pair in writers.windows(2) {
         assert!(pair[0].0 < pair[1].0 || pair[0] == pair[1], "{pair:?}");
     }
-    assert_eq!(writers.last(), Some(&(other.epoch, other.node)), "one term, to the end");
+    assert_eq!(writers.last(), Some(&(other.epoch, other.node)), "the term must not have changed");
 }

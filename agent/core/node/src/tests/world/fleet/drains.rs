@@ -1,4 +1,4 @@
-//! Drains that are refused, doubled, cancelled or hit by the loss of a part.
+//! Tests drains that are refused, requested twice, cancelled, or interrupted by the loss of the agent or Redis.
 
 use mtxfleet_wire::{DrainOutcome, DrainRefusal, LegEnd, NodeId, NodeState, Phase};
 
@@ -7,21 +7,21 @@ use crate::tests::id;
 
 const DRAIN_WITHIN: u64 = 90;
 
-/// Two workers and a viewer read at one node: that one.
+/// Creates a fleet in which two workers and a viewer read from one node. Returns the fleet and that node's name.
 fn busy_fleet(seed: u64) -> (World, String) {
     let mut world = plain_fleet(seed, 3);
     world.run_until(6);
     add_workers(&mut world, "cam1", 0..2);
     world.add_viewer(1, "cam1", 600_000);
-    // The balancers have heard all nodes, and the first orchestrator has come into office.
+    // By this time the balancers have polled every node, and the first orchestrator is acting.
     world.run_until(16);
     assert!(all_read(&world));
-    let at = world.workers.values().flat_map(|worker| worker.legs.values()).next().expect("it reads").at.clone();
+    let at = world.workers.values().flat_map(|worker| worker.legs.values()).next().expect("a worker is connected").at.clone();
     (world, at.to_string())
 }
 
 fn wait_ended(world: &mut World, node: &str) -> mtxfleet_wire::DrainRecord {
-    world.wait("the drain's end", DRAIN_WITHIN, |world| world.drain_record(node).is_some());
+    world.wait("the drain to finish", DRAIN_WITHIN, |world| world.drain_record(node).is_some());
     world.drain_record(node).expect("it ended")
 }
 
@@ -29,21 +29,21 @@ fn wait_ended(world: &mut World, node: &str) -> mtxfleet_wire::DrainRecord {
 fn drains_that_must_not_be_are_refused_with_the_reason() {
     let mut world = plain_fleet(4, 3);
     world.run_until(10);
-    // Two at once, of three where two must stay: one is admitted.
+    // Two of three nodes ask to drain concurrently. The minimum is two, so only one is admitted.
     let tickets = [("dist-1", world.order_drain("dist-1", false)), ("dist-2", world.order_drain("dist-2", false))];
     let answers = tickets.map(|(node, ticket)| (node, world.answer(ticket)));
     let (admitted, refused): (Vec<_>, Vec<_>) = answers.iter().partition(|(_, answer)| answer.is_ok());
     let ([(first, Ok(view))], [(second, Err(refusal))]) = (&admitted[..], &refused[..]) else { panic!("{answers:?}") };
     assert!(matches!(refusal, DrainRefusal::BelowMinimum { minimum: 2, .. }), "{refusal:?}");
 
-    // Again while it runs, and again when it is over.
+    // Repeat the request during the drain, and again after it has finished.
     let again = world.order_drain(first, false);
     assert_eq!(world.answer(again), Err(DrainRefusal::AlreadyDraining { drain: view.drain.clone() }));
     assert_eq!(wait_ended(&mut world, first).outcome, DrainOutcome::Completed);
     let again = world.order_drain(first, false);
     assert_eq!(world.answer(again), Err(DrainRefusal::AlreadyOffline));
 
-    // One of the last two, and possible for who insists.
+    // One of the last two nodes can be drained only with `force`.
     let third = world.order_drain(second, false);
     assert!(matches!(world.answer(third), Err(DrainRefusal::BelowMinimum { .. })));
     let forced = world.order_drain(second, true);
@@ -63,13 +63,13 @@ fn a_drain_is_cancelled_and_the_node_serves_again() {
     assert_eq!(wait_ended(&mut world, &node).outcome, DrainOutcome::Cancelled);
     assert_eq!(world.state(&id(&node)), NodeState::Active);
     world.run_until(60);
-    assert!(world.balance(DISTRIBUTION, "cam1").is_some_and(|at| at == id(&node)), "newcomers are sent there again");
+    assert!(world.balance(DISTRIBUTION, "cam1").is_some_and(|at| at == id(&node)), "new clients are sent to the node again");
     assert_eq!(world.cut_workers(), Vec::<String>::new());
 }
 
-/// Begins a drain of the node where workers read, and lets time pass until it is in this phase.
+/// Drains the node that the workers read from, and waits until the drain reaches `phase`. Returns the node's name.
 fn drain_until(world: &mut World, phase: Phase) -> String {
-    let at = world.workers.values().flat_map(|worker| worker.legs.values()).next().expect("it reads").at.clone();
+    let at = world.workers.values().flat_map(|worker| worker.legs.values()).next().expect("a worker is connected").at.clone();
     let node = at.to_string();
     let ticket = world.order_drain(&node, false);
     world.answer(ticket).expect("admitted");
@@ -81,12 +81,12 @@ fn drain_until(world: &mut World, phase: Phase) -> String {
 
 fn bring_back(world: &mut World, node: &str) {
     let ticket = world.undrain(node);
-    world.answer(ticket).expect("it comes back");
+    world.answer(ticket).expect("the undrain is accepted");
     let known = |world: &World| {
         world.balance(DISTRIBUTION, "cam1").is_some_and(|_| world.state(&id(node)) == NodeState::Active)
     };
-    world.wait("it to serve", 10, known);
-    // What it says has reached the others and the load balancers.
+    world.wait("the node to serve", 10, known);
+    // Give the new state time to reach the other nodes and the load balancers.
     world.run_until(world.now / 1_000 + 5);
 }
 
@@ -124,17 +124,17 @@ fn redis_killed_in_any_phase_neither_stops_the_drain_nor_costs_a_leg() {
         bring_back(&mut world, &node);
     }
 
-    // Away from the start: only an operator who insists begins a drain, and workers hear of it from agents alone.
+    // If Redis is down from the start, only a forced drain can begin, and workers are notified by the agents alone.
     world.redis_goes(true);
     world.run_until(world.now / 1_000 + 3);
     let at: NodeId =
-        world.workers.values().flat_map(|worker| worker.legs.values()).next().expect("it reads").at.clone();
+        world.workers.values().flat_map(|worker| worker.legs.values()).next().expect("a worker is connected").at.clone();
     let refused = world.order_drain(at.as_str(), false);
     assert_eq!(world.answer(refused), Err(DrainRefusal::NoRegistry));
     let forced = world.order_drain(at.as_str(), true);
     world.answer(forced).expect("forced");
     let record = wait_ended(&mut world, at.as_str());
-    assert!(!record.legs.is_empty(), "the drain met no worker");
+    assert!(!record.legs.is_empty(), "no worker was connected to the drained node");
     all_moved(&record, "without Redis");
     assert_eq!(world.cut_workers(), Vec::<String>::new());
 }

@@ -1,13 +1,16 @@
-//! Orchestrators that are killed, stopped, drained or frozen, and a fleet without Redis.
+//! Tests orchestrator election: failover when the leader is killed, stopped, drained or frozen, and behaviour without
+//! Redis.
 
 use mtxfleet_wire::{NodeId, StandingView};
 
 use super::super::asking::Leader;
 use super::{DISTRIBUTION, World, plain_fleet};
 
-/// A lease lasts 6 s, and is asked for every half a second.
+/// The maximum failover time in seconds after the leader is killed. A lease lasts 6 s, and candidates request it every
+/// 0.5 s.
 const AFTER_KILL: f64 = 7.5;
-/// Whoever hears that the lease was given back takes it at once.
+/// The maximum failover time in seconds after the leader releases its lease. A candidate takes the lease as soon as it
+/// learns of the release.
 const AFTER_RELEASE: f64 = 1.0;
 const PATIENCE: u64 = 30;
 
@@ -16,7 +19,7 @@ fn distribution_nodes(world: &World) -> Vec<NodeId> {
     of_role.map(|(node, _)| node.clone()).collect()
 }
 
-/// All name this orchestrator with its term, and nobody else acts.
+/// Waits until every distribution node reports this leader and epoch, and only the leader is acting.
 fn all_follow(world: &mut World, leader: &Leader) {
     world.wait("all to follow", PATIENCE, |world| {
         distribution_nodes(world).iter().all(|node| {
@@ -45,7 +48,7 @@ fn an_orchestrator_that_is_killed_stopped_or_drained_is_followed_by_another() {
     world.start_agent_again(second.node.as_str());
     all_follow(&mut world, &third);
 
-    // They have read the registry again.
+    // Give the restarted agents time to read the registry.
     world.run_until(world.now / 1_000 + 3);
     let ticket = world.order_drain(third.node.as_str(), false);
     let (fourth, took) = world.next_leader(DISTRIBUTION, Some(&third), PATIENCE);
@@ -69,7 +72,7 @@ fn without_redis_nobody_acts_and_when_it_is_back_empty_the_next_term_is_above_al
     let (before, _) = world.next_leader(DISTRIBUTION, None, PATIENCE);
     all_follow(&mut world, &before);
     world.redis_goes(true);
-    world.wait("the first to let grow and the others nothing", PATIENCE, |world| {
+    world.wait("the first node to be grow-only and the others idle", PATIENCE, |world| {
         distribution_nodes(world).iter().all(|node| {
             let wanted = if node.as_str() == "dist-1" { StandingView::GrowOnly } else { StandingView::Idle };
             world.orchestrator(node, DISTRIBUTION).is_some_and(|view| view.standing == wanted)

@@ -1,4 +1,5 @@
-//! The elected orchestrator of a whole fleet: it tries, it is held, it drains nodes, it puts one back.
+//! Tests an elected orchestrator in a whole fleet: a dry run, a pause, scale-in, and a cancelled drain when load
+//! returns.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use crate::tests::id;
 const SOON: u64 = 90;
 const NODES: [&str; 4] = ["dist-1", "dist-2", "dist-3", "dist-4"];
 
-/// Four readers a node. Viewers are given the time in which load returns.
+/// Configures a capacity of four readers per node. Drains wait long enough for viewers that the test can add load
+/// during a drain.
 fn configure(world: &mut World, dry_run: bool) {
     for machine in world.machines.values_mut().filter(|machine| machine.settings.facts.role == DISTRIBUTION) {
         let mut policy = policy(DISTRIBUTION, 4.0, 1, 4);
@@ -22,7 +24,7 @@ fn configure(world: &mut World, dry_run: bool) {
     }
 }
 
-/// Stops and starts the agents of all nodes, which read their configuration anew.
+/// Restarts every agent so that it reads its configuration again.
 fn restart_agents(world: &mut World) {
     let nodes: Vec<NodeId> = world.machines.keys().cloned().collect();
     for node in &nodes {
@@ -41,7 +43,7 @@ fn wait_decided(world: &mut World, what: &str, is_it: impl Fn(&DecisionView) -> 
         views.find(|view| is_it(view)).map(|view| DecisionView::clone(&view))
     };
     world.wait(&format!("a decision: {what}"), SOON, |world| found(world).is_some());
-    found(world).expect("it is there")
+    found(world).expect("the decision was found")
 }
 
 fn shrinks(effect: DecisionEffect) -> impl Fn(&DecisionView) -> bool {
@@ -61,18 +63,19 @@ fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_load_r
     for worker in 0..4 {
         world.add_worker(&format!("worker-{worker}"), "cam1");
     }
-    // One at each node: whichever drains has somebody to wait for.
+    // Put one viewer on each node, so that any drain has to wait for a viewer.
     for (viewer, node) in NODES.iter().enumerate() {
         world.add_viewer_at(viewer as u32, "cam1", 600_000, node);
     }
 
-    // It tries.
+    // In dry-run mode, the orchestrator decides but does not act.
     let tried = wait_decided(&mut world, "a dry run that would shrink", shrinks(DecisionEffect::DryRun));
     assert_eq!((tried.victims.len(), tried.inputs.serving), (1, 4), "{tried:#?}");
     let view = world.orchestrator(&id("dist-1"), DISTRIBUTION).expect("shown");
     assert_eq!(view.plan, None, "a dry run plans nothing");
 
-    // It is held, also over a restart of all agents, which read that it may act now. And the one that would go is not to.
+    // Pause the orchestrator and protect the node that it chose. The pause must survive the restart that turns dry-run
+    // mode off.
     world.pause("dist-1", DISTRIBUTION, true);
     let kept = tried.victims[0].node.clone();
     world.tell(&kept, Event::ProtectOrdered { protected: true });
@@ -82,10 +85,10 @@ fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_load_r
     });
     configure(&mut world, false);
     restart_agents(&mut world);
-    wait_decided(&mut world, "one that is held", shrinks(DecisionEffect::Paused));
+    wait_decided(&mut world, "paused scale-in", shrinks(DecisionEffect::Paused));
     assert_eq!(serving(&world, DISTRIBUTION), 4);
 
-    // It drains one.
+    // After it is resumed, the orchestrator drains one node.
     world.pause("dist-2", DISTRIBUTION, false);
     world.wait("a drained node", SOON, |world| world.in_state(DISTRIBUTION, NodeState::Offline).len() == 1);
     assert_eq!(world.state(&kept), NodeState::Active, "it is protected");
@@ -95,7 +98,7 @@ fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_load_r
     assert_eq!(record.outcome, DrainOutcome::Completed);
     assert!(record.reason.starts_with("plan ") && record.phases.len() == Phase::ALL.len(), "{record:#?}");
 
-    // And another, until load returns.
+    // A second drain starts, and is cancelled when load returns.
     world.wait("a second drain", SOON, |world| world.in_state(DISTRIBUTION, NodeState::Draining).len() == 1);
     for worker in 4..8 {
         world.add_worker(&format!("worker-{worker}"), "cam1");

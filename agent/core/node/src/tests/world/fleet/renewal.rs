@@ -1,4 +1,4 @@
-//! All machines of a cluster are replaced while it serves.
+//! Tests renewal, the rolling replacement of every machine in a cluster while the cluster keeps serving.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ use crate::tests::id;
 
 const NODES: u32 = 3;
 const OLD: &str = "ami-old";
-/// For one machine: a launch, a drain, an end.
+/// The seconds allowed to replace one machine: launch, drain and termination.
 const EACH: u64 = 150;
 
-/// As many as there are, whatever the load.
+/// Returns settings that keep the cluster at a fixed size regardless of load.
 fn steady(name: &str, role: Role) -> NodeSettings {
     let mut settings = World::in_a_cloud(name, role);
     let mut policy = policy(role, 20.0, 1, 60);
@@ -26,13 +26,14 @@ fn steady(name: &str, role: Role) -> NodeSettings {
     settings
 }
 
-/// On the old image while nobody has changed the group, and at first after that: the fourth machine was made ready before.
+/// Gives the first four machines the old image and later machines the new image. The fourth models an instance that was
+/// prepared in a warm pool before the image changed.
 fn from_a_warm_pool(name: &str, role: Role) -> NodeSettings {
     let number: u32 = name.rsplit('-').next().and_then(|number| number.parse().ok()).expect("names are counted");
     of_image(steady(name, role), if number <= NODES + 1 { OLD } else { "ami-new" })
 }
 
-/// The group was never changed.
+/// Gives every machine the old image, as if the group's image had never been updated.
 fn of_old_image(name: &str, role: Role) -> NodeSettings {
     of_image(steady(name, role), OLD)
 }
@@ -73,7 +74,7 @@ fn instances(world: &World) -> BTreeSet<InstanceId> {
     world.groups[&DISTRIBUTION].instances.keys().cloned().collect()
 }
 
-/// Of those that were there at first.
+/// Returns how many of the `first` instances are still in the group.
 fn left(world: &World, first: &BTreeSet<InstanceId>) -> usize {
     instances(world).intersection(first).count()
 }
@@ -83,7 +84,7 @@ fn every_machine_is_replaced_by_drain_also_when_its_orchestrator_dies_and_never_
     let mut world = cluster(1, steady);
     let first = instances(&world);
     order(&mut world, "ing-1", RenewalStep::Begin);
-    world.wait("the first to go", EACH, |world| left(world, &first) == 2);
+    world.wait("the first machine to be replaced", EACH, |world| left(world, &first) == 2);
     let leader = world.leader(DISTRIBUTION).expect("elected").node;
     world.stop_agent(&leader);
     world.pass_until(world.now + 2_000);
@@ -96,7 +97,7 @@ fn every_machine_is_replaced_by_drain_also_when_its_orchestrator_dies_and_never_
         assert!(world.now < 1_000 * EACH * 4, "{} are left", left(&world, &first));
     }
     assert!(fewest >= NODES as usize - 1, "{fewest} served");
-    // It ends there.
+    // No further machines are replaced once the renewal is complete.
     let renewed = instances(&world);
     world.pass_until(world.now + 120_000);
     assert_eq!(instances(&world), renewed);
@@ -116,7 +117,7 @@ fn a_machine_that_its_cloud_takes_back_some_day_goes_once_another_serves_in_its_
     while instances(&world).contains(&leaving) {
         world.pass_until(world.now + 500);
         fewest = fewest.min(serving(&world, DISTRIBUTION));
-        assert!(world.now - told < 1_000 * EACH, "it is there");
+        assert!(world.now - told < 1_000 * EACH, "the instance was not replaced in time");
     }
     assert_eq!(fewest, NODES as usize);
     world.pass_until(world.now + 120_000);
@@ -129,14 +130,14 @@ fn it_can_be_stopped_and_goes_on_with_those_that_are_left() {
     let mut world = cluster(2, steady);
     let first = instances(&world);
     order(&mut world, "dist-2", RenewalStep::Begin);
-    world.wait("the first to go", EACH, |world| left(world, &first) == 2);
+    world.wait("the first machine to be replaced", EACH, |world| left(world, &first) == 2);
     order(&mut world, "ing-1", RenewalStep::Stop);
     let stopped = instances(&world);
     world.pass_until(world.now + 120_000);
-    assert!(left(&world, &first) >= 1 && left(&world, &stopped) >= 2, "one that drained then goes, and no other");
+    assert!(left(&world, &first) >= 1 && left(&world, &stopped) >= 2, "only a drain in progress may finish");
     let new: BTreeSet<InstanceId> = instances(&world).difference(&first).cloned().collect();
     order(&mut world, "ing-1", RenewalStep::Continue);
-    world.wait("the others to go", EACH * 3, |world| left(world, &first) == 0);
+    world.wait("the remaining machines to be replaced", EACH * 3, |world| left(world, &first) == 0);
     assert!(new.is_subset(&instances(&world)), "the new ones stay");
 }
 
@@ -154,13 +155,14 @@ fn with_an_image_those_go_too_that_were_made_ready_of_the_old_one_and_it_ends_th
     world.wait("all to have the new image", EACH * 5, renewed);
     let launched = world.groups[&DISTRIBUTION].launched;
     assert_eq!(launched, NODES * 2 + 1, "each once, and one from the pool");
-    // It holds for one that was forgotten in the pool, too. A later image is none of its business.
+    // An old-image machine that leaves the pool later is replaced too. A machine with an even newer image is left
+    // alone.
     world.configure = of_old_image;
     let node = world.groups[&DISTRIBUTION].instances.values().next().expect("there are three").node.clone();
     world.crash(node.as_str());
-    world.wait("one of the old image in its place", EACH, |world| images(world).contains(&OLD));
+    world.wait("a replacement with the old image", EACH, |world| images(world).contains(&OLD));
     world.configure = |name, role| of_image(steady(name, role), "ami-newer");
-    world.wait("that to go", EACH * 2, |world| !images(world).contains(&OLD) && images(world).len() == NODES as usize);
+    world.wait("the old-image machine to be replaced", EACH * 2, |world| !images(world).contains(&OLD) && images(world).len() == NODES as usize);
     let launched = world.groups[&DISTRIBUTION].launched;
     world.pass_until(world.now + 300_000);
     assert_eq!(world.groups[&DISTRIBUTION].launched, launched);
@@ -178,7 +180,7 @@ fn where_the_group_has_no_other_image_each_machine_is_replaced_once_and_the_deci
     assert!(world.says(DISTRIBUTION, "has the old image ami-old"));
 }
 
-/// Two ingestion nodes, one more at most, and cameras that publish to them.
+/// Creates a fleet that is held at two ingestion nodes, with the given number of publishing cameras.
 fn cameras(seed: u64, cameras: u32) -> World {
     let mut world = World::new(seed);
     world.configure = |name, role| {
@@ -190,7 +192,7 @@ fn cameras(seed: u64, cameras: u32) -> World {
     };
     world.add("dist-1", DISTRIBUTION);
     world.add_group(INGESTION, 2, 6, 2);
-    // Of one that stays away.
+    // Disable the ownership invariant, because one test has a camera that never reconnects.
     world.owner_within = u64::MAX;
     world.add_balancer("lb-1");
     world.wait("both to serve", 60, |world| serving(world, INGESTION) == 2 && world.leader(INGESTION).is_some());
@@ -212,10 +214,10 @@ fn a_machine_whose_camera_does_not_come_back_is_said_to_be_left_and_goes_when_it
     renew(&mut world);
     world.wait("one to be replaced", EACH * 4, |world| left(world) == 1);
     world.wait("the other's drain to be given up", EACH * 4, |world| world.says(INGESTION, "is left for later"));
-    world.wait("it to be the only one", EACH, |world| world.says(INGESTION, "1 machine(s) are left"));
+    world.wait("one machine to remain", EACH, |world| world.says(INGESTION, "1 machine(s) are left"));
     world.pass_until(world.now + 300_000);
     let launched = world.groups[&INGESTION].launched;
-    assert_eq!((left(&world), serving(&world, INGESTION), launched), (1, 3, 4), "the one that takes its place stays");
+    assert_eq!((left(&world), serving(&world, INGESTION), launched), (1, 3, 4), "the replacement machine stays");
     renew(&mut world);
     world.wait("the last to be replaced", EACH * 4, |world| left(world) == 0);
 }

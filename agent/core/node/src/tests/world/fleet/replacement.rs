@@ -1,4 +1,4 @@
-//! Machines that die, hang, break or never come up, and their replacement.
+//! Tests the replacement of machines that crash, hang, become unhealthy or never finish booting.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use crate::event::{Event, Ticket};
 use crate::tests::id;
 
 const WITHIN: u64 = 120;
-/// An instance whose agent has not spoken by then never will. The cloud's machines speak after 20 s at most.
+/// An instance whose agent has not joined by this deadline is replaced. Simulated machines boot within 20 s.
 const BOOT_DEADLINE: Duration = Duration::from_secs(25);
 const NODES: u32 = 5;
 
-/// A command that helps nothing where a server is broken, and little patience.
+/// Returns settings with short deadlines and back-offs, so that a broken node is replaced quickly.
 fn impatient(name: &str, role: Role) -> NodeSettings {
     let mut settings = World::in_a_cloud(name, role);
     settings.orchestrator = orchestrator(role, policy(role, 20.0, 1, 60));
@@ -72,15 +72,15 @@ fn a_machine_whose_agent_alone_dies_serves_on_and_is_replaced_only_when_that_las
     let leader = world.leader(DISTRIBUTION).expect("elected").node;
     let alone = ["dist-1", "dist-2", "dist-3"].into_iter().find(|node| *node != leader.as_str()).expect("three");
     world.add_viewer_at(1, "cam1", 600_000, alone);
-    world.wait("it to watch", 10, |world| world.watches_at(1) == Some(id(alone)));
+    world.wait("the viewer to connect", 10, |world| world.watches_at(1) == Some(id(alone)));
 
     let killed = world.now;
     world.kill_agent(alone);
-    world.wait("gossip to have it for dead", WITHIN, |world| world.liveness("ing-1", alone) == Some(Liveness::Dead));
+    world.wait("gossip to mark the node dead", WITHIN, |world| world.liveness("ing-1", alone) == Some(Liveness::Dead));
     let why = format!("{alone} is not replaced yet: its agent alone is away, and its server answers");
-    world.wait("it to be said", WITHIN, |world| world.says(DISTRIBUTION, &why));
+    world.wait("the decision to give the reason", WITHIN, |world| world.says(DISTRIBUTION, &why));
     assert!(instances(&world).contains(&instance_of(alone)));
-    assert_eq!(world.watches_at(1), Some(id(alone)), "it serves on");
+    assert_eq!(world.watches_at(1), Some(id(alone)), "the node keeps serving");
     wait_gone(&mut world, alone);
     assert!(u128::from(world.now - killed) >= BOOT_DEADLINE.as_millis());
     world.wait("the cluster to be whole again", WITHIN, |world| serving(world, DISTRIBUTION) == 3);
@@ -93,7 +93,7 @@ fn a_machine_that_dies_while_redis_is_away_is_replaced_once_it_is_back() {
     world.redis_goes(true);
     world.crash(if leader.as_str() == "dist-3" { "dist-2" } else { "dist-3" });
     let dead = world.machines.iter().find(|(_, machine)| machine.dead_since.is_some()).expect("one").0.to_string();
-    // The invariants see that nobody replaces it.
+    // The invariants check that no node replaces the machine while Redis is down.
     world.run_until(50);
     assert!(instances(&world).contains(&instance_of(&dead)));
     world.redis_goes(false);
@@ -101,17 +101,18 @@ fn a_machine_that_dies_while_redis_is_away_is_replaced_once_it_is_back() {
     world.wait("the cluster to be whole again", WITHIN, |world| serving(world, DISTRIBUTION) == 3);
 }
 
-/// Dead to all, `offline` in the registry, out of its balancer, and its instance gone.
+/// Waits until gossip marks the node dead, the registry lists it as `offline` and its instance is gone. Also asserts
+/// that the balancer has stopped using the node.
 fn wait_dead_and_replaced(world: &mut World, node: &str) {
-    world.wait("it to be dead", WITHIN, |world| world.liveness("ing-1", node) == Some(Liveness::Dead));
-    world.wait("it to be offline", WITHIN, |world| world.redis.state(&id(node)) == Some(NodeState::Offline));
-    assert!(!world.balancers[0].sends_to(&id(node)), "its balancer has it up");
+    world.wait("the node to be marked dead", WITHIN, |world| world.liveness("ing-1", node) == Some(Liveness::Dead));
+    world.wait("the node to be offline", WITHIN, |world| world.redis.state(&id(node)) == Some(NodeState::Offline));
+    assert!(!world.balancers[0].sends_to(&id(node)), "the balancer still sends clients to the node");
     wait_gone(world, node);
 }
 
-/// It says that it is idle because of this, and is replaced for it.
+/// Waits until the node reports this health fault and is replaced because of it.
 fn wait_broken_and_replaced(world: &mut World, node: &str, ill: Ill) {
-    world.wait("it to say what ails it", WITHIN, |world| {
+    world.wait("the node to report its fault", WITHIN, |world| {
         let load = world.said(&id(node)).and_then(|peer| peer.load.as_ref());
         load.is_some_and(|load| {
             load.is_broken() && load.health.as_ref().is_some_and(|health| health.ills.contains(&ill))
@@ -129,10 +130,11 @@ fn machines_that_die_break_or_never_speak_are_each_replaced_by_one_and_a_stall_b
     let leader = world.leader(DISTRIBUTION).expect("elected").node;
     let all: Vec<String> = (1..=NODES).map(|node| format!("dist-{node}")).collect();
     let others: Vec<&str> = all.iter().map(String::as_str).filter(|node| *node != leader.as_str()).collect();
-    let [stalls, fills, breaks, dies] = others[..] else { panic!("four beside the leader: {others:?}") };
+    let [stalls, fills, breaks, dies] = others[..] else { panic!("expected four nodes other than the leader: {others:?}") };
     let born = instances(&world);
 
-    // Two break while their agents go on. Meanwhile another stalls, twice for a second.
+    // Two nodes become unhealthy while their agents keep running. Meanwhile a third node stalls twice, for one second
+    // each time.
     world.break_server(breaks);
     world.fill_disk(fills);
     for _ in 0..2 {
@@ -140,25 +142,25 @@ fn machines_that_die_break_or_never_speak_are_each_replaced_by_one_and_a_stall_b
         world.pass_until(world.now + 1_000);
         assert_ne!(world.liveness("ing-1", stalls), Some(Liveness::Dead), "after a second");
         world.freeze_machine(stalls, false);
-        world.wait("it to be heard", 10, |world| world.liveness("ing-1", stalls) == Some(Liveness::Alive));
+        world.wait("the node to be seen alive", 10, |world| world.liveness("ing-1", stalls) == Some(Liveness::Alive));
     }
-    assert_eq!(instances(&world), born, "a stall ends nobody");
+    assert_eq!(instances(&world), born, "a stall must not terminate an instance");
 
-    // One dies. The first that is launched in anybody's place never speaks. And one gets streams that stand still.
+    // One node crashes, the first replacement boots without an agent, and the streams on another node stall.
     world.faults(DISTRIBUTION).mute_launches = 1;
     world.crash(dies);
     world.add_viewer_at(1, "cam1", 600_000, stalls);
-    world.wait("it to watch", 10, |world| world.watches_at(1) == Some(id(stalls)));
+    world.wait("the viewer to connect", 10, |world| world.watches_at(1) == Some(id(stalls)));
     world.stand_still(stalls);
     wait_dead_and_replaced(&mut world, dies);
     wait_broken_and_replaced(&mut world, breaks, Ill::Server);
     wait_broken_and_replaced(&mut world, fills, Ill::Disk);
     wait_broken_and_replaced(&mut world, stalls, Ill::Streams);
 
-    // The orchestrator dies: its successor replaces it, and the one that never spoke.
+    // The orchestrator crashes. Its successor replaces both that machine and the one without an agent.
     world.crash(leader.as_str());
     wait_dead_and_replaced(&mut world, leader.as_str());
-    world.wait("the one that never spoke", WITHIN, |world| {
+    world.wait("the machine without an agent to be replaced", WITHIN, |world| {
         world.says(DISTRIBUTION, "is replaced: no agent speaks for it")
     });
 
@@ -167,7 +169,7 @@ fn machines_that_die_break_or_never_speak_are_each_replaced_by_one_and_a_stall_b
         let is_whole = (group.desired, group.instances.len()) == (NODES, NODES as usize);
         is_whole && serving(world, DISTRIBUTION) == NODES as usize
     });
-    assert_eq!(world.groups[&DISTRIBUTION].launched, NODES + 6, "one for each, and none beside");
+    assert_eq!(world.groups[&DISTRIBUTION].launched, NODES + 6, "exactly one launch per failed machine");
     assert!(all_read(&world));
     let now: BTreeSet<NodeId> = world.machines.keys().cloned().collect();
     assert!([stalls, fills, breaks, dies].iter().all(|node| !now.contains(&id(node))), "{now:?}");

@@ -1,4 +1,5 @@
-//! A fleet of which no node was started by hand: two orchestrators size and heal two clusters, each by its own load.
+//! Tests a fleet whose nodes are all launched by the cloud. Two orchestrators scale and repair the ingestion and
+//! distribution clusters, each according to its own load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +13,7 @@ const WITHIN: u64 = 120;
 const MANY: [&str; 6] = ["cam1", "cam2", "cam3", "cam4", "cam5", "cam6"];
 const FEW: [&str; 2] = ["cam1", "cam2"];
 
-/// Three cameras, or four readers, a node.
+/// Returns settings with a capacity of three cameras per ingestion node, or four readers per distribution node.
 fn sized(name: &str, role: Role) -> NodeSettings {
     let mut settings = if role == INGESTION { World::pulling(name, role) } else { World::in_a_cloud(name, role) };
     let (per_node, minimum) = if role == INGESTION { (3.0, 1) } else { (4.0, 2) };
@@ -26,7 +27,7 @@ fn sized(name: &str, role: Role) -> NodeSettings {
     settings
 }
 
-/// Waits until each camera delivers where it is placed among so many ingestion nodes, and nowhere else.
+/// Waits until there are `nodes` ingestion nodes and each camera is delivered only by its assigned node.
 fn wait_placed(world: &mut World, cameras: &[&str], nodes: usize) -> BTreeMap<StreamName, NodeId> {
     let cameras = names(cameras);
     let of_role = |world: &World| -> BTreeSet<NodeId> {
@@ -34,7 +35,7 @@ fn wait_placed(world: &mut World, cameras: &[&str], nodes: usize) -> BTreeMap<St
         launched.map(|launched| launched.node.clone()).collect()
     };
     let expected = |world: &World| placement::place(&cameras, &of_role(world)).into_iter().collect::<Vec<_>>();
-    let what = format!("{} cameras at their places among {nodes} nodes", cameras.len());
+    let what = format!("{} cameras to be placed on {nodes} nodes", cameras.len());
     world.wait(&what, WITHIN, |world| of_role(world).len() == nodes && world.owners(&names(&MANY)) == expected(world));
     expected(world).into_iter().collect()
 }
@@ -47,7 +48,7 @@ fn size(world: &World, role: Role) -> usize {
 fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_by_the_other() {
     let mut world = World::new(1);
     world.configure = sized;
-    // Another has to be launched in the place of the last node.
+    // Cameras have no owner for longer than usual, because the last ingestion node's replacement must boot first.
     world.owner_within = 60_000;
     world.add_group(INGESTION, 1, 2, 1);
     world.add_group(DISTRIBUTION, 2, 4, 2);
@@ -57,9 +58,9 @@ fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_by_the
     for camera in FEW {
         world.add_worker(&format!("worker-{camera}"), camera);
     }
-    world.wait("them to read", 20, all_read);
+    world.wait("the workers to connect", 20, all_read);
 
-    // Cameras and readers come at once.
+    // Cameras and readers are added at the same time.
     world.list_cameras(&MANY);
     for viewer in 0..9 {
         world.add_viewer(viewer, "cam1", 600_000);
@@ -68,7 +69,7 @@ fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_by_the
     world.wait("three nodes to have the readers", WITHIN, |world| serving(world, DISTRIBUTION) == 3);
     assert!(alone.iter().any(|(name, node)| shared.get(name) != Some(node)), "no camera that workers read has moved");
 
-    // And go at once.
+    // The extra cameras and readers are removed at the same time.
     (0..9).for_each(|viewer| world.remove_viewer(viewer));
     world.list_cameras(&FEW);
     world.wait("both to shrink", WITHIN, |world| (size(world, INGESTION), size(world, DISTRIBUTION)) == (1, 2));
@@ -76,19 +77,19 @@ fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_by_the
     assert!(all_read(&world));
     assert_eq!(world.cut_workers(), Vec::<String>::new());
 
-    // A server that hangs is started again by its agent: nobody else could have its cameras.
+    // The agent restarts a hung MediaMTX. There is no other node that could take over its cameras.
     let instance = |world: &World| world.groups[&INGESTION].instances.keys().next().cloned().expect("one is left");
     let (before, node) = (instance(&world), world.in_state(INGESTION, mtxfleet_wire::NodeState::Active));
     world.hang_server(node[0].as_str());
     let is_broken =
         |world: &World| world.said(&node[0]).and_then(|peer| peer.load.as_ref()).is_some_and(|load| load.is_broken());
-    world.wait("its agent to say what ails it", WITHIN, is_broken);
-    world.wait("its server to be well", WITHIN, |world| !is_broken(world));
+    world.wait("the agent to report the fault", WITHIN, is_broken);
+    world.wait("MediaMTX to recover", WITHIN, |world| !is_broken(world));
     wait_placed(&mut world, &FEW, 1);
-    assert_eq!(instance(&world), before, "a server that can be started again is no reason to replace a machine");
+    assert_eq!(instance(&world), before, "a machine must not be replaced when a restart fixes MediaMTX");
     world.wait("workers to read again", 60, all_read);
 
-    // The last machine hangs: nobody is left who could lead its cluster.
+    // The last ingestion machine freezes, which leaves no node to lead its cluster.
     world.freeze_machine(node[0].as_str(), true);
     world.wait("another instance in its place", WITHIN, |world| instance(world) != before);
     wait_placed(&mut world, &FEW, 1);
@@ -97,5 +98,5 @@ fn each_cluster_follows_its_own_load_and_the_last_node_of_one_is_replaced_by_the
     world.wait("the new node to lead", 60, |world| {
         world.leader(INGESTION).is_some_and(|leader| successor.contains(&leader.node))
     });
-    world.wait("it to decide", 60, |world| world.says(INGESTION, "ask for 1 node(s)"));
+    world.wait("the new orchestrator to decide", 60, |world| world.says(INGESTION, "ask for 1 node(s)"));
 }

@@ -1,4 +1,4 @@
-//! Pulled cameras change hands when an ingestion node joins, and when it is drained.
+//! Recorded scenario: pulled cameras are handed over when an ingestion node joins and when it drains.
 
 use mtxfleet_wire::Role;
 

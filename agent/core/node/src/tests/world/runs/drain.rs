@@ -1,8 +1,9 @@
-//! A distribution node is drained while workers and viewers read there.
+//! Recorded scenario: a distribution node drains while workers and viewers read from it.
 
 use super::{Role, World, compare};
 
-/// Two ingestion nodes with six cameras that publish, three distribution nodes with workers and viewers, two load balancers.
+/// Creates two ingestion nodes with six publishing cameras, three distribution nodes with workers and viewers, and two
+/// load balancers.
 pub(super) fn fleet(seed: u64) -> World {
     let mut world = World::new(seed);
     for (name, role) in [

@@ -1,4 +1,5 @@
-//! The distribution cluster grows and shrinks with a cloud that throttles and fails at times.
+//! Recorded scenario: the distribution cluster scales out and in while the cloud intermittently throttles and fails
+//! calls.
 
 use mtxfleet_wire::Role;
 

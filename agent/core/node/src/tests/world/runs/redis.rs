@@ -1,4 +1,4 @@
-//! Redis is lost while a node drains and load grows.
+//! Recorded scenario: Redis goes down while a node drains and load grows.
 
 use super::{cloud_fleet, compare, crowd};
 

@@ -1,4 +1,4 @@
-//! A distribution node crashes, and the cloud starts another in its place.
+//! Recorded scenario: a distribution node crashes, and the cloud launches a replacement.
 
 use super::{cloud_fleet, compare};
 

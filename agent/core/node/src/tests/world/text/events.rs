@@ -1,4 +1,4 @@
-//! Events in words.
+//! Formats fleet events for the transcript.
 
 use mtxfleet_wire::{
     CameraOutcome, DrainRecord, EventKind, FleetEvent, HandOverRecord, LegEnd, LegNotice, LegOutcome, MoveReason,
@@ -7,7 +7,8 @@ use mtxfleet_wire::{
 
 use super::words::{any_of, list};
 
-/// Name, the node where the event may be about another than who says it, and what else it says.
+/// Formats an event as its name, the node that it concerns and its details. That node may differ from the one that
+/// announced the event.
 pub(super) fn event(event: &FleetEvent) -> String {
     let said = match &event.what {
         EventKind::NodeJoined { role } => role.to_string(),

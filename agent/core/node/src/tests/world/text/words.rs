@@ -1,4 +1,4 @@
-//! Each effect in words.
+//! Formats effects for the transcript, and decides which effects are recorded only when they change.
 
 use std::collections::BTreeMap;
 
@@ -16,24 +16,24 @@ use crate::drain::Saved;
 use crate::effect::{BalancerWord, Effect, Projection, PullOrders};
 
 pub(super) enum Words {
-    /// A line each time.
+    /// Always written as a line.
     Line(String),
-    /// A line when `of` is not what it was the last time.
+    /// Written only when `key` differs from its previous value.
     News { of: String, line: String },
-    /// A line of those that are not as they were.
+    /// Written as a line that lists only the streams that changed.
     Streams(Streams),
-    /// Only counted.
+    /// Counted but never written.
     Often,
 }
 
-/// For each, what would be news of it, and what is said beside that.
+/// For each stream, the text that is compared to detect a change, and extra text that is only displayed.
 pub(super) type Streams = BTreeMap<StreamName, (String, String)>;
 
 fn news(line: String) -> Words {
     Words::News { of: line.clone(), line }
 }
 
-/// The effect's name, and what it says.
+/// Returns the effect's name and its transcript entry.
 pub(super) fn words(effect: &Effect) -> (&'static str, Words) {
     use Words::{Line, Often};
     let line = |text: &str| Line(text.to_owned());
@@ -134,13 +134,13 @@ pub(super) fn any_of<T: Into<String>>(all: impl Iterator<Item = T>) -> String {
     if all.is_empty() { "nobody yet".to_owned() } else { all.join(" or ") }
 }
 
-/// Without what only says which drain is meant.
+/// Removes drain IDs from the text.
 fn without_ids(text: &str) -> String {
     let is_id = |word: &&str| word.rsplit_once('.').is_some_and(|(_, end)| end.parse::<u64>().is_ok());
     text.split(' ').filter(|word| !is_id(word)).collect::<Vec<_>>().join(" ")
 }
 
-/// Rates are said beside the rest, and are no news by themselves.
+/// Formats a load report. Bitrates are shown, but a change in bitrate alone does not produce a line.
 fn load(load: &LoadReport) -> Words {
     let count = |count: Option<u32>| count.map_or("?".to_owned(), |count| count.to_string());
     let server = match &load.server {
